@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 
 from greenworker.base.gc_threshold import raise_gc_threshold
 from greenworker.base.platforms import IS_LINUX
-from greenworker.cli.order import command_first
-from greenworker.errors import EXIT_INTERRUPTED, VersionError
+from greenworker.cli.order import INSTALLER, command_first
+from greenworker.errors import EXIT_INTERRUPTED, UsageError, VersionError
 from greenworker.integrations.apm import postpone_agents, start_agents
 
 if TYPE_CHECKING:
@@ -27,33 +27,55 @@ if TYPE_CHECKING:
 def main() -> int:
     """Run the command line and return the exit code."""
     _replace_closed_streams()
-    findings = None
     arguments = command_first(sys.argv[1:])
-    if IS_LINUX and arguments[:1] == ["worker"]:  # elsewhere, ``run`` refuses it
-        from greenworker.service.early_signals import record_early_signals  # names signals that only Linux has
-
-        # Until the worker installs its own handlers, SIGINT kills the process as SIGTERM does. A KeyboardInterrupt in
-        # the middle of patching has been seen to make the process hang on exit.
-        signal.signal(signal.SIGINT, signal.SIG_DFL)
-        agents = postpone_agents(arguments[1:])
-        record_early_signals()
-        if isinstance(sys.stdout, io.TextIOWrapper):
-            sys.stdout.reconfigure(line_buffering=True)  # or what tasks print would reach a pipe only at exit
-        raise_gc_threshold()
-        from greenworker.settings.early import is_supervised, wants_supervisor
-
-        if is_supervised(os.environ) or not wants_supervisor(arguments[1:], os.environ):
-            try:
-                findings = _patch(arguments[1:], agents)
-            except VersionError as exc:
-                sys.stderr.write(f"greenworker worker: {exc}\n")
-                return exc.exit_code
     try:
+        try:
+            findings = _prepare(arguments)
+        except (UsageError, VersionError) as exc:
+            sys.stderr.write(f"greenworker {arguments[0]}: {exc}\n")
+            return exc.exit_code
         from greenworker.cli.main import run
 
         return run(arguments, findings)
     except KeyboardInterrupt:  # may arrive during the imports, which dominate a short command's run time
         return EXIT_INTERRUPTED
+
+
+def _prepare(arguments: Sequence[str]) -> tuple[PatchFinding, ...] | None:
+    """Set the process up for its command. Return the findings of monkey-patching, or None if nothing is patched."""
+    if IS_LINUX and arguments[:1] == ["worker"]:  # elsewhere, ``run`` refuses it
+        return _prepare_worker(arguments[1:])
+    if arguments[:1] == [INSTALLER]:
+        sys.dont_write_bytecode = True  # root's files would keep the user from upgrading their virtual environment
+    else:
+        _enter_environment(arguments[1:])
+    return None
+
+
+def _enter_environment(arguments: Sequence[str]) -> None:
+    from greenworker.cli.environment import enter_environment  # imported lazily: a worker blocks its signals first
+
+    enter_environment(arguments)
+
+
+def _prepare_worker(arguments: Sequence[str]) -> tuple[PatchFinding, ...] | None:
+    from greenworker.service.early_signals import block_signals, record_early_signals  # only Linux has their signals
+
+    # Until the worker installs its own handlers, SIGINT kills the process as SIGTERM does. A KeyboardInterrupt in the
+    # middle of patching has been seen to make the process hang on exit.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    block_signals()  # each of the next two steps may replace this process
+    _enter_environment(arguments)
+    agents = postpone_agents(arguments)
+    record_early_signals()
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)  # or what tasks print would reach a pipe only at exit
+    raise_gc_threshold()
+    from greenworker.settings.early import is_supervised, wants_supervisor
+
+    if is_supervised(os.environ) or not wants_supervisor(arguments, os.environ):
+        return _patch(arguments, agents)
+    return None
 
 
 def _patch(arguments: Sequence[str], agents: Sequence[str]) -> tuple[PatchFinding, ...]:

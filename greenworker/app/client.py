@@ -53,7 +53,7 @@ from greenworker.results.groups import GroupStore
 from greenworker.results.store import ResultReader, ResultStore
 from greenworker.results.watcher import ResultWatcher
 from greenworker.settings.fallback import fallback_warning
-from greenworker.settings.ini import CONFIG_VARIABLE, DROP_IN_DIRECTORY
+from greenworker.settings.ini import CONFIG_VARIABLE, config_path, is_drop_in
 from greenworker.settings.model import SERIALIZERS, Settings
 from greenworker.settings.state import has_shared_broker
 from greenworker.settings.urls import is_rpc
@@ -105,7 +105,7 @@ class Client(ABC):
 
     def _load(self) -> Settings:
         if file := os.environ.get(CONFIG_VARIABLE):
-            self._warn_of_other_files({Path(file)})
+            self._warn_of_other_files({config_path(file)})
         return self._completed(load_app_settings(self._config, self._broker))
 
     def _warn_of_other_files(self, files: set[Path]) -> None:
@@ -159,7 +159,7 @@ class Client(ABC):
         self.close()
         lines = (each.where for each in settings.origins.values() if each.kind == "file" and ":" in each.where)
         files = {Path(where.rpartition(":")[0]) for where in lines} or set(map(Path, settings.files))
-        self._warn_of_other_files({file for file in files if file.parent.name != DROP_IN_DIRECTORY})
+        self._warn_of_other_files({file for file in files if not is_drop_in(file)})
         if self._config is not None and not files:
             logger.warning(
                 "App(config=%r) is ignored here and no other file was given, so senders may use a different broker: "

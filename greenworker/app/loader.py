@@ -23,6 +23,7 @@ from greenworker.errors import AppError, AppImportError, GreenworkerError
 
 _NAME = re.compile(r"[\w-]+(\.[\w-]+)*(:[^\W\d]\w*(\.[^\W\d]\w*)*)?")
 PACKAGE = f"{Path(__file__).parents[1]}{os.sep}"
+SHOWN_CAUSES = 3
 SHOWN_FRAMES = 3  # frames of an import traceback to show: the failing line and its callers
 
 
@@ -115,6 +116,10 @@ def _unreadable_folder(module_name: str) -> Path | None:
 
 def _describe_import_error(exc: BaseException, module_name: str, name: str) -> str:
     lines = [f"app {name!r}: importing {module_name} failed: {type(exc).__name__}: {exc}"]
+    cause = exc.__cause__
+    while cause is not None and len(lines) <= SHOWN_CAUSES:  # logging, for one, names a file only in its cause
+        lines.append(f"  caused by {type(cause).__name__}: {cause}")
+        cause = cause.__cause__
     if isinstance(exc, SyntaxError) and exc.filename:
         lines.append(f"  {exc.filename}:{exc.lineno}: {(exc.text or '').strip()}")
         return "\n".join(lines)

@@ -16,6 +16,17 @@ LONG_FLAGS = {"-p": "--pidfile", "-f": "--logfile"}
 
 def worker_commands(arguments: Sequence[str]) -> list[str]:
     """Return the commands, or none if no node would start. Raise KeyError or ValueError for a bad node index."""
+    nodes = node_arguments(arguments)
+    commands = [["greenworker", "worker", *flags] for flags in nodes]
+    # Celery's command creates them at each start, and a reboot empties /var/run.
+    directories = {str(Path(flags[flags.index(flag) + 1]).parent) for flags in nodes for flag in DEFAULT_FILES} - {"."}
+    if directories:
+        commands.insert(0, ["mkdir", "-p", *sorted(directories)])
+    return [shlex.join(command) for command in commands]
+
+
+def node_arguments(arguments: Sequence[str]) -> list[list[str]]:
+    """Return the arguments of each node's worker. Raise as ``worker_commands`` does."""
     words = [word for word in arguments if word not in MULTI_SWITCHES]
     action_index = next((index for index, word in enumerate(words) if word in START_ACTIONS), len(words))
     options = multi.NamespacedOptionParser(words[action_index + 1 :])
@@ -27,12 +38,7 @@ def worker_commands(arguments: Sequence[str]) -> list[str]:
         nodes = list(parser.parse(options))
     finally:
         multi.Node = node_class
-    commands = [["greenworker", "worker", *words[:action_index], *flags] for flags in nodes]
-    # Celery's command creates them at each start, and a reboot empties /var/run.
-    directories = {str(Path(flags[flags.index(flag) + 1]).parent) for flags in nodes for flag in DEFAULT_FILES} - {"."}
-    if directories:
-        commands.insert(0, ["mkdir", "-p", *sorted(directories)])
-    return [shlex.join(command) for command in commands]
+    return [[*words[:action_index], *flags] for flags in nodes]
 
 
 def _node_flags(name: str, _command: str, append: str, options: Mapping[str, str | None], rest: str) -> list[str]:

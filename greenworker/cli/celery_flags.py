@@ -79,16 +79,22 @@ def add_global_options(parser: argparse.ArgumentParser) -> None:
 
 
 def apply_global_options(namespace: argparse.Namespace) -> None:
-    """Apply ``--workdir``, ``--loader`` and ``--skip-checks``, or raise UsageError."""
+    """Apply ``--workdir`` or ``[worker] directory``, ``--loader`` and ``--skip-checks``, or raise UsageError."""
     if namespace.skip_checks:
         os.environ["CELERY_SKIP_CHECKS"] = "true"
     if namespace.loader:
         os.environ["CELERY_LOADER"] = namespace.loader
     if namespace.workdir is not None:
-        try:
-            os.chdir(namespace.workdir)
-        except OSError as exc:
-            raise UsageError(f"--workdir: expected a directory, got {namespace.workdir!r}: {exc.strerror}") from None
+        _change_directory(namespace.workdir, "--workdir")
+    elif directory := getattr(namespace, "project_directory", None):
+        _change_directory(directory, "[worker] directory")
+
+
+def _change_directory(directory: str, source: str) -> None:
+    try:
+        os.chdir(directory)
+    except OSError as exc:
+        raise UsageError(f"{source}: expected a directory, got {directory!r}: {exc.strerror}") from None
 
 
 def ignored_flags(namespace: argparse.Namespace) -> Mapping[str, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import importlib
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType
@@ -14,16 +15,18 @@ from greenworker.base.platforms import IS_LINUX, NEEDS_LINUX
 from greenworker.base.spelling import close_matches
 from greenworker.broker.schema_changes import SchemaChanges
 from greenworker.cli.celery_flags import add_global_options, apply_global_options
-from greenworker.cli.order import command_first
+from greenworker.cli.order import INSTALLER, command_first
 from greenworker.cli.output import print_stderr, run_and_flush
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, EXIT_USAGE, GreenworkerError, SettingsError
 from greenworker.settings.command_line import make_config_files_absolute, parse_arguments
+from greenworker.settings.early import find_surroundings
 
 if TYPE_CHECKING:
     from greenworker.green.patching import PatchFinding
 
 COMMANDS = {
     "worker": "greenworker.cli.commands.worker",
+    INSTALLER: "greenworker.cli.commands.service",
     "call": "greenworker.cli.commands.call",
     "status": "greenworker.cli.commands.status",
     "queues": "greenworker.cli.commands.queues",
@@ -120,10 +123,12 @@ def _run_command(name: str, arguments: Sequence[str], findings: Sequence[PatchFi
     command = importlib.import_module(COMMANDS[name])
     namespace = parse(name, command, arguments)
     namespace.patch_findings = findings
+    surroundings = find_surroundings(arguments, os.environ)
+    namespace.project_directory = None if surroundings is None else surroundings.directory
     only_looks = name not in MAY_CHANGE_SCHEMA or getattr(namespace, "list", False)
     try:
-        if name not in SERVICES:
-            if namespace.workdir is not None:
+        if name not in (*SERVICES, INSTALLER):
+            if namespace.workdir is not None or namespace.project_directory is not None:
                 make_config_files_absolute(namespace)
             apply_global_options(namespace)
         with SchemaChanges.allowed_if(not only_looks):

@@ -11,7 +11,9 @@ import argparse
 import math
 import shlex
 import textwrap
+import time
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 from greenworker.base import patterns
@@ -21,6 +23,7 @@ from greenworker.diagnosis.holds import LOGINS
 from greenworker.diagnosis.losses import NOTABLE_SHARE, Losses
 from greenworker.diagnosis.model import Finding, Row, max_running, section_for
 from greenworker.isolation.placement.verdicts import Cause
+from greenworker.settings.ini import OWN_DROP_INS, SERVICE_DIRECTORY
 from greenworker.settings.named import AUTO, PROCESS
 from greenworker.settings.table import ROW_BY_NAME
 
@@ -182,6 +185,15 @@ def command_line(setup: Row, proposals: Sequence[Proposal], path: str) -> str:
         parser.add_argument(*row.flags)
     parser.add_argument("-C", "--config", action="append")
     given, kept = parser.parse_known_args(setup["arguments"])
+    if kept == ["worker"] and given.config and Path(given.config[-1]).parent == SERVICE_DIRECTORY:
+        return _service_commands(Path(given.config[-1]), path)
     files = [word for file in (*(given.config or setup["default_files"]), path) for word in ("-C", file)]
     unset = [word for row in rows if row.variable in setup["variables"] for word in ("env", "-u", row.variable)]
     return shlex.join([*unset, "greenworker", *kept, *files])
+
+
+def _service_commands(ini_file: Path, path: str) -> str:
+    """Return the commands that add the file to a systemd service. Its name puts it after the doctor's earlier files."""
+    drop_in = f"{ini_file}{OWN_DROP_INS}/doctor-{time.strftime('%Y%m%d-%H%M%S')}.ini"
+    install = shlex.join(["sudo", "install", "-D", "-m", "644", path, drop_in])
+    return f"{install} && {shlex.join(['sudo', 'systemctl', 'reload', f'greenworker@{ini_file.stem}'])}"

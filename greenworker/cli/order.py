@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+INSTALLER = "service"  # the command that writes the settings down instead of applying them
 # Celery's global options, which precede its command, and our -C FILE
 _WITH_VALUE = ("-A", "--app", "-b", "--broker", "--result-backend", "--loader", "--workdir", "-C", "--config")
 _SWITCHES = ("-q", "--quiet", "--no-color", "--skip-checks")

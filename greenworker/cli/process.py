@@ -5,10 +5,8 @@ from __future__ import annotations
 import argparse
 import atexit
 import contextlib
-import grp
 import logging
 import os
-import pwd
 import re
 import signal
 import subprocess
@@ -19,6 +17,7 @@ from typing import Any, TextIO
 
 from greenworker.base.records import record
 from greenworker.cli.celery_flags import apply_global_options
+from greenworker.cli.users import find_account, find_group, switch_user
 from greenworker.errors import UsageError
 from greenworker.green.base import Backend
 from greenworker.service.early_signals import SHUTDOWN_SIGNALS, block_signals
@@ -31,7 +30,6 @@ STARTED_VARIABLE = "_GREENWORKER_BEGUN"  # set for every process of a command ex
 PREFLIGHT_VARIABLE = "_GREENWORKER_TRIAL"  # set for a process that only checks whether a restart would succeed
 STDOUT = 1
 STDERR = 2
-PR_SET_DUMPABLE = 4
 
 
 @record
@@ -45,7 +43,7 @@ class Invocation:
     @classmethod
     def current(cls) -> Invocation:
         """Record the current command line, working directory and environment."""
-        return cls((sys.executable, *sys.orig_argv[1:]), _working_directory(), dict(os.environ))
+        return cls((sys.executable, *sys.orig_argv[1:]), working_directory(), dict(os.environ))
 
     @property
     def is_reexec(self) -> bool:
@@ -110,7 +108,7 @@ class Invocation:
         os.execve(self.command[0], self.command, {**self.environ, **environ, REEXEC_VARIABLE: "yes"})
 
 
-def _working_directory() -> str:
+def working_directory() -> str:
     """Return the working directory as the caller's shell named it, without resolving symlinks.
 
     A symlink such as ``current`` may point to a newer release by the time the process restarts.
@@ -132,12 +130,13 @@ def prepare(namespace: argparse.Namespace) -> None:
     """
     apply_global_options(namespace)
     if namespace.umask is not None:
-        os.umask(_octal(namespace.umask))
+        os.umask(parse_umask(namespace.umask))
     if namespace.uid is not None or namespace.gid is not None:
         _switch_user(namespace.uid, namespace.gid)
 
 
-def _octal(text: str) -> int:
+def parse_umask(text: str) -> int:
+    """Return the value of ``--umask``, or raise UsageError."""
     if not re.fullmatch(r"(0o)?[0-7]{1,4}", text):
         raise UsageError(f"--umask: expected octal digits such as 022, got {text!r}")
     return int(text, 8)
@@ -145,37 +144,14 @@ def _octal(text: str) -> int:
 
 def _switch_user(user: str | None, group: str | None) -> None:
     """Drop root privileges and switch to ``user`` and ``group``, which defaults to the user's primary group."""
-    account = _account(user) if user is not None else None
-    gid = _group_id(group) if group is not None else account.pw_gid if account is not None else os.getgid()
-    uid = account.pw_uid if account is not None else os.getuid()
-    if (uid, gid) == (os.getuid(), os.getgid()):
-        return
-    import ctypes  # imported lazily: few commands switch users
-
+    account = None if user is None else find_account(user, "--uid")
+    gid = os.getgid() if account is None else account.pw_gid
+    if group is not None:
+        gid = find_group(group, "--gid").gr_gid
     try:
-        if account is not None:
-            os.initgroups(account.pw_name, gid)
-        os.setgid(gid)  # first, because setuid drops the privilege to do so
-        os.setuid(uid)
+        switch_user(account, gid)
     except PermissionError:
         raise UsageError("--uid, --gid: only root can switch users; remove these flags, or start as root") from None
-    # After setuid, Linux hides the memory maps of this process and its forks, and the memory budget would count their
-    # shared pages once for each. This makes it like any process that the user has started.
-    ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, 1, 0, 0, 0)
-
-
-def _account(user: str) -> pwd.struct_passwd:
-    try:
-        return pwd.getpwuid(int(user)) if user.isdecimal() else pwd.getpwnam(user)
-    except KeyError:
-        raise UsageError(f"--uid: expected the name or id of an existing user, got {user!r}") from None
-
-
-def _group_id(group: str) -> int:
-    try:
-        return (grp.getgrgid(int(group)) if group.isdecimal() else grp.getgrnam(group)).gr_gid
-    except KeyError:
-        raise UsageError(f"--gid: expected the name or id of an existing group, got {group!r}") from None
 
 
 def node_path(template: str, hostname: str) -> str:

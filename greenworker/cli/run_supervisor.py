@@ -27,6 +27,7 @@ from greenworker.settings.command_line import (
     refuse_flags_for_several_workers,
     settings_from,
 )
+from greenworker.settings.environment_file import without_variables
 from greenworker.settings.state import state_directory
 from greenworker.settings.state_files import Purpose, create_files
 from greenworker.supervisor.supervisor import Supervisor
@@ -72,7 +73,7 @@ def run(namespace: argparse.Namespace) -> int:
 
 
 def _read_settings(namespace: argparse.Namespace) -> Settings:
-    settings = settings_from(namespace)
+    settings = settings_from(namespace, without_variables(os.environ))  # the environment file may have changed
     refuse_flags_for_several_workers(settings)
     return settings
 

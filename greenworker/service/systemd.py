@@ -22,6 +22,9 @@ from greenworker.service.ipc import REPORT_INTERVAL, Report
 SOCKET_VARIABLE = "NOTIFY_SOCKET"
 # Seconds by which systemd's stop timeout is extended, every second. [worker] shutdown_timeout bounds the shutdown.
 STOP_TIMEOUT_EXTENSION = 30.0
+# Seconds after which a worker that has its project, but no broker, counts as started. The boot waits for that.
+BROKER_TIMEOUT = 5.0
+WAITING_FOR_BROKER = "waiting for the broker"
 
 
 class ReloadState(enum.StrEnum):
@@ -54,6 +57,7 @@ class SystemdNotifier:
     address: str
     reload_address: str = ""
     _ready: bool = False
+    _loaded_at: float | None = None  # monotonic
     _previous: Report = field(default_factory=Report)
     _make_socket: Callable[..., Any] = socket.socket
 
@@ -80,10 +84,15 @@ class SystemdNotifier:
 
         backend.original("_thread", "start_new_thread")(run_with_restart_native, (backend, "systemd", serve))
 
-    def notify(self, report: Report, *, alive: bool = True, note: str = "") -> None:
-        """Send the status with ``note``, and with ``alive`` ping systemd's watchdog. Call this every second."""
+    def notify(self, report: Report, *, alive: bool = True, is_loaded: bool = True, note: str = "") -> None:
+        """Send the status with ``note``, and with ``alive`` ping systemd's watchdog. Call this every second.
+
+        ``is_loaded`` says whether the project has been imported.
+        """
         if not self.address:
             return
+        if is_loaded and self._loaded_at is None:
+            self._loaded_at = time.monotonic()
         fields = [f"STATUS={self._status(report)}{note if report.ready else ''}"]
         if alive:
             fields.append("WATCHDOG=1")
@@ -94,16 +103,21 @@ class SystemdNotifier:
             self._ready = False
             # Sent every time, because systemd waits for a timestamp newer than its own reload request.
             fields += ["RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1_000}"]
-        elif report.ready and not self._ready:
+        elif not self._ready and (report.ready or self._has_waited_for_broker()):
             fields.append("READY=1")
         if self._send(self.address, "\n".join(fields)) and "READY=1" in fields:
             self._ready = True
         if self.reload_address:
             self._send(self.reload_address, ReloadState.of(report))
 
+    def _has_waited_for_broker(self) -> bool:
+        return self._loaded_at is not None and time.monotonic() - self._loaded_at >= BROKER_TIMEOUT
+
     def _status(self, report: Report) -> str:
         if not report.ready and not report.ending:
-            return "restarting" if report.reloading else "waiting for the broker"
+            if report.reloading:
+                return "restarting"
+            return "importing the project" if self._loaded_at is None else WAITING_FOR_BROKER
         rate = max(0, report.started - self._previous.started) / REPORT_INTERVAL
         lag = f"{report.late * 1e3:.0f} ms" if report.late < 1 else f"{report.late:,.0f} s"
         return f"{report.running:,} running, {rate:,.0f}/s, lag {lag}"

@@ -7,7 +7,6 @@ import importlib.util
 import os
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 from greenworker.base.records import record
@@ -16,7 +15,7 @@ from greenworker.base.units import format_duration
 from greenworker.errors import UsageError
 from greenworker.settings import named_workers, table
 from greenworker.settings.early import is_prefork_pool
-from greenworker.settings.ini import CONFIG_FLAGS, CONFIG_VARIABLE
+from greenworker.settings.ini import CONFIG_FLAGS, CONFIG_VARIABLE, config_path
 from greenworker.settings.kinds import Boolean
 from greenworker.settings.load import load_settings
 from greenworker.settings.model import Settings
@@ -109,8 +108,8 @@ def add_arguments(parser: argparse.ArgumentParser, shown: Collection[str] | None
         metavar="FILE",
         action="append",
         default=[],
-        help="INI file to read, followed by conf.d/*.ini in the same directory. Can be repeated; later files override "
-        f"earlier ones. Default: ${CONFIG_VARIABLE}.",
+        help="INI file to read, or the name of an installed service. It is followed by conf.d/*.ini and FILE.d/*.ini "
+        f"in the same directory. Can be repeated; later files override earlier ones. Default: ${CONFIG_VARIABLE}.",
     )
     for section in table.SECTIONS:
         visible = [row for row in section.rows if shown is None or _destination(row) in shown]
@@ -183,16 +182,15 @@ def unknown_text(unknown: Sequence[str], known: Sequence[str]) -> str:
 
 def settings_from(namespace: argparse.Namespace, environ: Mapping[str, str] | None = None) -> Settings:
     """Return the settings for a command line parsed with the flags of :func:`add_arguments`, or raise SettingsError."""
+    return load_settings(overrides=flag_values(namespace), config_files=config_files(namespace), environ=environ)
+
+
+def flag_values(namespace: argparse.Namespace) -> dict[tuple[str, str], str]:
+    """Return the settings that were given as flags, by section and key, as they would be written in a file."""
     given = {name: value for name, value in vars(namespace).items() if not (name in _UNSET_BY_ZERO and value == "0")}
     if is_prefork_pool(given.get(_POOL)):
         given = {name: value for name, value in given.items() if name != _POOL}
-    return load_settings(
-        overrides={
-            name: given[_destination(row)] for name, row in table.ROW_BY_NAME.items() if _destination(row) in given
-        },
-        config_files=config_files(namespace),
-        environ=environ,
-    )
+    return {name: given[_destination(row)] for name, row in table.ROW_BY_NAME.items() if _destination(row) in given}
 
 
 def refuse_flags_for_several_workers(settings: Settings) -> None:
@@ -214,9 +212,9 @@ def config_files(namespace: argparse.Namespace) -> tuple[str, ...]:
 
 def make_config_files_absolute(namespace: argparse.Namespace) -> None:
     """Let the names of the settings files survive a change of the working directory."""
-    setattr(namespace, _CONFIG_DESTINATION, [str(Path(name).absolute()) for name in config_files(namespace)])
+    setattr(namespace, _CONFIG_DESTINATION, [str(config_path(name).absolute()) for name in config_files(namespace)])
     if os.environ.get(CONFIG_VARIABLE):
-        os.environ[CONFIG_VARIABLE] = str(Path(os.environ[CONFIG_VARIABLE]).absolute())
+        os.environ[CONFIG_VARIABLE] = str(config_path(os.environ[CONFIG_VARIABLE]).absolute())
 
 
 def settings_warnings(settings: Settings) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""The few settings needed before monkey-patching: the pool, the integrations, and whether there is a supervisor.
+"""The few settings needed before monkey-patching, such as the environment, the pool and the need for a supervisor.
 
 This module must not import anything that touches sockets or threads (a test checks this in a fresh interpreter). It
 reads the same sources as ``load_settings``, but leaves error reporting to that function, which runs later.
@@ -10,9 +10,9 @@ import argparse
 import os
 import stat
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
-from greenworker.settings.ini import CONFIG_FLAGS, Document, read_files, read_ini
+from greenworker.settings.ini import CONFIG_FLAGS, Document, config_paths, read_files, read_ini
 from greenworker.settings.table import ROW_BY_NAME, SettingRow
 from greenworker.settings.worker import PROCESS_POOLS
 
@@ -22,6 +22,26 @@ _POOL = ROW_BY_NAME["worker", "pool"]
 _PROCESSES = ROW_BY_NAME["worker", "processes"]
 _DISABLED_INTEGRATIONS = ROW_BY_NAME["worker", "disabled_integrations"]
 _LISTEN = ROW_BY_NAME["http", "listen"]
+
+
+class Surroundings(NamedTuple):
+    """The settings of these names in [worker]."""
+
+    user: str | None
+    directory: str | None
+    environment_file: str | None
+
+
+def find_surroundings(argv: Sequence[str], environ: Mapping[str, str]) -> Surroundings | None:
+    """Return where and as whom a command is to run, or None if it has neither such settings nor an INI file."""
+    try:
+        paths = config_paths(_parse_flags(_POOL, argv).config_files, environ)
+    except argparse.ArgumentError:
+        return None
+    if not all(map(os.path.isfile, paths)):  # a pipe, as from -C <(...), can be read only once
+        return None
+    found = Surroundings(*(_value(ROW_BY_NAME["worker", key], argv, environ) for key in Surroundings._fields))
+    return found if paths or any(found) else None
 
 
 def find_pool(argv: Sequence[str], environ: Mapping[str, str]) -> str:

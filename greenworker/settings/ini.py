@@ -19,7 +19,9 @@ from greenworker.base.records import record
 
 CONFIG_FLAGS = ("-C", "--config")
 CONFIG_VARIABLE = "GREENWORKER_CONFIG"
-DROP_IN_DIRECTORY = "conf.d"
+DROP_IN_DIRECTORY = "conf.d"  # for all files beside it
+OWN_DROP_INS = ".d"  # appended to a file's name, for the directory that belongs to that file alone
+SERVICE_DIRECTORY = Path("/etc/greenworker")  # has the files of the systemd services
 
 _SECTION = re.compile(r"\[\s*([^\[\]\s][^\[\]]{0,300}?)\s*\]")
 # A task name may contain brackets, but "] #" is a comment in the wrong place.
@@ -40,21 +42,42 @@ class SourceFile:
     line: int | None = None
 
 
-def read_files(named: Sequence[str | os.PathLike[str]], environ: Mapping[str, str]) -> tuple[SourceFile, ...]:
-    """Read the ``named`` files, or else the one in GREENWORKER_CONFIG. Later files override earlier ones.
+def config_path(name: str | os.PathLike[str]) -> Path:
+    """Return the file that ``-C name`` means. A service's name stands for its file, unless a file has that name."""
+    of_service = SERVICE_DIRECTORY / f"{name}.ini"
+    # Not Path.is_file, which raises in a directory that cannot be read
+    if os.sep not in str(name) and not os.path.isfile(name) and os.path.isfile(of_service):  # noqa: PTH113
+        return of_service
+    return Path(name)
 
-    Each file is followed by the ``*.ini`` files in the ``conf.d`` directory next to it, sorted by name. If several
-    files share a directory, ``conf.d`` follows the last of them.
+
+def config_paths(named: Sequence[str | os.PathLike[str]], environ: Mapping[str, str]) -> list[Path]:
+    """Return the ``named`` files, or else the one in GREENWORKER_CONFIG."""
+    if not named and environ.get(CONFIG_VARIABLE):
+        named = [environ[CONFIG_VARIABLE]]
+    return [config_path(name) for name in named]
+
+
+def read_files(named: Sequence[str | os.PathLike[str]], environ: Mapping[str, str]) -> tuple[SourceFile, ...]:
+    """Read the files of ``config_paths``. Later files override earlier ones.
+
+    Each file is followed by the ``*.ini`` files in the ``conf.d`` directory next to it, and then by those in its own
+    ``FILE.d``, each sorted by name. If several files share a directory, ``conf.d`` follows only the last of them.
     """
-    paths = [Path(path) for path in named]
-    if not paths and environ.get(CONFIG_VARIABLE):
-        paths = [Path(environ[CONFIG_VARIABLE])]
+    paths = config_paths(named, environ)
     sources: list[SourceFile] = []
     for index, path in enumerate(paths):
-        sources.append(_read(path))
+        sources.append(_read_ini_file(path))
         if path.parent not in (later.parent for later in paths[index + 1 :]):
             sources.extend(_read_drop_ins(path.parent / DROP_IN_DIRECTORY))
+        if sources[-1].text is not None:
+            sources.extend(_read_drop_ins(Path(f"{path}{OWN_DROP_INS}")))
     return tuple(sources)
+
+
+def is_drop_in(path: Path) -> bool:
+    """Return whether ``read_files`` reads this file without its being named."""
+    return path.parent.name == DROP_IN_DIRECTORY or path.parent.name.endswith(f".ini{OWN_DROP_INS}")
 
 
 def _read_drop_ins(directory: Path) -> list[SourceFile]:
@@ -64,15 +87,20 @@ def _read_drop_ins(directory: Path) -> list[SourceFile]:
     except (FileNotFoundError, NotADirectoryError):
         return []
     except OSError as error:
-        return [SourceFile(directory, None, _cannot_read(error))]
-    return [_read(directory / name) for name in names]
+        return [SourceFile(directory, None, _cannot_read(error, "-C"))]
+    return [_read_ini_file(directory / name) for name in names]
 
 
-def _read(path: Path) -> SourceFile:
+def _read_ini_file(path: Path) -> SourceFile:
+    return read_file(path, "-C/--config or GREENWORKER_CONFIG, or the app's config option")
+
+
+def read_file(path: Path, named_by: str = "the settings") -> SourceFile:
+    """Read a UTF-8 text file. ``named_by`` says where its path comes from, in case it is missing."""
     try:
         content = path.read_bytes()
     except (OSError, ValueError) as error:  # ValueError: a NUL in the name
-        return SourceFile(path, None, _cannot_read(error))
+        return SourceFile(path, None, _cannot_read(error, named_by))
     try:
         text = content.decode("utf-8-sig")
         return SourceFile(path, text.replace("\r\n", "\n").replace("\r", "\n"))
@@ -81,10 +109,10 @@ def _read(path: Path) -> SourceFile:
         return SourceFile(path, None, "expected UTF-8 text, got invalid bytes; save the file as UTF-8", line)
 
 
-def _cannot_read(error: OSError | ValueError) -> str:
+def _cannot_read(error: OSError | ValueError, named_by: str) -> str:
     reason = (error.strerror or "unknown reason") if isinstance(error, OSError) else "invalid file name"
     advice: dict[type[Exception], str] = {
-        FileNotFoundError: "; check the path in -C/--config or GREENWORKER_CONFIG, or the app's config option",
+        FileNotFoundError: f"; check the path in {named_by}",
         PermissionError: "; make it readable by the user who runs greenworker",
         IsADirectoryError: "; specify a file instead",
     }

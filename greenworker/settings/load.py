@@ -17,7 +17,8 @@ import configargparse
 
 from greenworker.errors import SettingsError
 from greenworker.settings import checks, named_workers, overridden, table
-from greenworker.settings.ini import SourceFile, read_files, read_ini
+from greenworker.settings.environment_file import read_variables
+from greenworker.settings.ini import SourceFile, read_file, read_files, read_ini
 from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Origin, Settings
 from greenworker.settings.sources import (
@@ -48,13 +49,18 @@ def load_settings(
 
     ``overrides`` holds the command-line values, which take precedence over all others: (section, key) -> text as in a
     file. ``config_files`` are INI files, where later ones override earlier ones; if there are none, the file in
-    GREENWORKER_CONFIG is read. ``environ`` defaults to ``os.environ``.
+    GREENWORKER_CONFIG is read. ``environ`` defaults to ``os.environ``, and ``[worker] environment_file`` adds to it.
 
     Raise SettingsError with one line per error, sorted by location.
     """
     environ = os.environ if environ is None else environ
     files = read_files(config_files, environ)
     given, problems = _gather(files, environ, overrides or {})
+    variables, file_problems = _environment_file(given)
+    if variables:
+        environ = {**environ, **variables}
+        given, problems = _gather(files, environ, overrides or {})
+    problems += file_problems
     effective = _effective(given, files, environ)
     settings = _settings(effective)
     paths = tuple(os.path.realpath(file.path) for file in files if file.text is not None)
@@ -72,6 +78,16 @@ def load_settings(
     if problems:
         raise SettingsError([str(problem) for problem in sorted(set(problems))])
     return _with_workers(with_urls(_with_implied_concurrency(settings), environ), by_worker, environ)
+
+
+def _environment_file(given: Sequence[RawValue]) -> tuple[Mapping[str, str], list[SettingsProblem]]:
+    """Return the variables and the problems of ``[worker] environment_file``."""
+    paths = [value.convert()[0] for value in given if value.name == ("worker", "environment_file")]
+    if not paths or paths[-1] is None:
+        return {}, []
+    found = read_variables(read_file(Path(paths[-1]), "[worker] environment_file"))
+    rank = (SettingsLayer.ENVIRONMENT, 0)
+    return found.values, [SettingsProblem(rank, paths[-1], line, text) for line, text in found.problems]
 
 
 def _named_workers(files: Sequence[SourceFile], given: Mapping[str, Any]) -> Mapping[str, Any]:

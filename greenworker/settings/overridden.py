@@ -5,9 +5,12 @@ These are warnings, because such a service may be running already. Each names a 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
+from greenworker.settings.ini import DROP_IN_DIRECTORY, OWN_DROP_INS, SERVICE_DIRECTORY
 from greenworker.settings.model import Settings, SettingsWarning
 from greenworker.settings.named_workers import KEYS
 from greenworker.settings.table import ROW_BY_NAME
@@ -24,6 +27,9 @@ def find_warnings(shared: Settings, workers: Sequence[Settings]) -> Iterator[Set
         yield from _overridden(shared, own)
     for own in workers or [shared]:
         yield from _misleading(own)
+    for path in map(Path, shared.files):
+        yield from _misplaced_drop_in(path)
+        yield from _unread_environment(path, shared)
 
 
 def covered_queues(shared: Settings) -> frozenset[str]:
@@ -109,6 +115,23 @@ def _misleading(own: Settings) -> Iterator[SettingsWarning]:
         limit = _quote(own, "autoscale" if own.worker.autoscale else "concurrency")
         text = f"{_quote(own, 'processes')} runs more tasks at once than {limit}, because each process has a slot"
         yield SettingsWarning(text, f"set processes = {slots} for that worker")
+
+
+def _misplaced_drop_in(path: Path) -> Iterator[SettingsWarning]:
+    """Find a file in conf.d that is named after one of several services, all of which read it."""
+    services = sorted(path.parents[1].glob("*.ini")) if path.parent.name == DROP_IN_DIRECTORY else []
+    meant = [each for each in services if re.search(rf"(^|[-_.]){re.escape(each.stem)}[-_.]", path.name)]
+    if meant and len(services) > 1:
+        text = f"{path} applies to every INI file in {path.parents[1]}, and not only to {meant[0].name}"
+        yield SettingsWarning(text, f"move it to {meant[0]}{OWN_DROP_INS}/, or rename it if it is meant for all")
+
+
+def _unread_environment(path: Path, settings: Settings) -> Iterator[SettingsWarning]:
+    """Find the file that the unit's EnvironmentFile= gives to the service alone."""
+    variables = path.with_suffix(".env")
+    if path.parent == SERVICE_DIRECTORY and settings.worker.environment_file is None and variables.exists():
+        text = f"Only systemd reads {variables}, so neither a reload nor another command gets its variables"
+        yield SettingsWarning(text, f"set [worker] environment_file = {variables}, and let the service's user read it")
 
 
 def _value(settings: Settings, key: str) -> Any:

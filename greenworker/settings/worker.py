@@ -41,6 +41,7 @@ _CLASSES = Names(
     "names such as package.module:Class separated by commas",
     r"[A-Za-z_][\w.]*:[A-Za-z_][\w.]*",
 )
+_ABSOLUTE_PATH = r"(?!.*\s[#;])/[^\n\0]{0,4095}"
 INTEGRATION_NAMES = sorted(INTEGRATIONS)
 _INTEGRATIONS = Names("NAME,...", f"one or more of {', '.join(INTEGRATION_NAMES)}", "|".join(INTEGRATION_NAMES))
 _RELEASES = Names(
@@ -88,6 +89,22 @@ class WorkerSettings:
         "Task modules to import in addition to those that the app lists.",
         flags=("-I", "--include"),
         default_note="none",
+    )
+    directory: str | None = optional(
+        Text("DIR", "an absolute directory path", _ABSOLUTE_PATH),
+        "The project's directory. The worker and every other command change to it, unless --workdir names another. If "
+        "it is a symlink, each reload follows it anew.",
+        default_note="the current directory",
+    )
+    environment_file: str | None = optional(
+        Text("FILE", "an absolute file path", _ABSOLUTE_PATH),
+        "A file of NAME=VALUE lines, which the worker, each reload and every other command add to their environment. "
+        "Its values override the variables that are already set. See docs/how-to/configuration.md.",
+    )
+    user: str | None = optional(
+        one_word("USER", "the name or id of a user"),
+        "If root starts the worker or another command, it becomes this user before it imports the project or creates "
+        "a file. For any other user, this has no effect.",
     )
     pool: str = setting(
         "gevent",
@@ -344,7 +361,7 @@ class WorkerSettings:
         flags=("--reload",),
     )
     state_directory: str | None = optional(
-        Text("DIR", "an absolute directory path", r"(?!.*\s[#;])/[^\n\0]{0,4095}"),
+        Text("DIR", "an absolute directory path", _ABSOLUTE_PATH),
         "Directory for the embedded broker and other persistent state.",
         default_note="$STATE_DIRECTORY (systemd), else $XDG_DATA_HOME/greenworker, else ~/.local/share/greenworker",
     )

@@ -151,7 +151,9 @@ class Supervisor:
         if now >= self._report_at:
             self._report_at = now + REPORT_INTERVAL
             self.last_report = self.report()
-            self.service.notify(self.last_report, note="" if self._single_worker else self._describe_generations())
+            is_loaded = any(child.report.name for child in self.workers)
+            note = "" if self._single_worker else self._describe_generations()
+            self.service.notify(self.last_report, is_loaded=is_loaded, note=note)
 
     def _describe_generations(self) -> str:
         failed = self._reconciler.failed

@@ -7,6 +7,7 @@ services start, because it boots into a target that only wants one script.
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -16,7 +17,7 @@ from pathlib import Path
 from typing import Self
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-PREFIX = "opt/greenworker"  # where the unit expects the virtual environment
+PREFIX = "/opt/greenworker"  # where the unit expects the virtual environment
 PYTHON = "/opt/python"  # this Python, where it is not Debian's: /root and /home are hidden from the service
 DEPENDENCIES = "/opt/greenworker-dependencies"
 
@@ -81,23 +82,26 @@ class Container:
         target = self._root / path.lstrip("/")
         return target.read_text(errors="replace") if target.exists() else ""
 
-    def install_greenworker(self) -> None:
-        """Put this tree's package, and the unit, where an operator would; dependencies are those of this Python."""
+    def create_environment(self, prefix: str) -> None:
+        """Make a virtual environment with this tree's package, as pip would; dependencies are those of this Python."""
         version = f"python{sys.version_info.major}.{sys.version_info.minor}"
         interpreter = f"/usr/bin/{version}" if sys.base_prefix == "/usr" else f"{PYTHON}/bin/{version}"
-        packages = f"/{PREFIX}/lib/{version}/site-packages"
-        (self._root / f"{PREFIX}/bin").mkdir(parents=True)
-        (self._root / f"{PREFIX}/bin/python").symlink_to(interpreter)
-        self.write(
-            f"/{PREFIX}/pyvenv.cfg", f"home = {Path(interpreter).parent}\ninclude-system-site-packages = false\n"
-        )
-        self.write(
-            f"/{PREFIX}/bin/greenworker",
-            f"#!/{PREFIX}/bin/python\nimport sys\nfrom greenworker.__main__ import main\nsys.exit(main())\n",
-            0o755,
-        )
+        packages = f"{prefix}/lib/{version}/site-packages"
+        self.write(f"{prefix}/pyvenv.cfg", f"home = {Path(interpreter).parent}\ninclude-system-site-packages = false\n")
+        # As pip does for a path with spaces: the second line is a command for the shell, and a string for Python.
+        start = f"#!/bin/sh\n'''exec' {shlex.quote(f'{prefix}/bin/python')} \"$0\" \"$@\"\n' '''"
+        if " " not in prefix:
+            start = f"#!{prefix}/bin/python"
+        program = f"{start}\nimport sys\nfrom greenworker.__main__ import main\nsys.exit(main())\n"
+        self.write(f"{prefix}/bin/greenworker", program, 0o755)
+        (self._root / f"{prefix}/bin/python".lstrip("/")).symlink_to(interpreter)
         self.copy(REPOSITORY / "greenworker", f"{packages}/greenworker")
+        self.copy(REPOSITORY / "systemd", f"{prefix}/lib/systemd/system")
         self.write(f"{packages}/dependencies.pth", f"{DEPENDENCIES}\n")
+
+    def install_greenworker(self) -> None:
+        """Put the package and the unit where an operator would who installs them by hand."""
+        self.create_environment(PREFIX)
         units = REPOSITORY / "systemd"
         self.write("/etc/systemd/system/greenworker@.service", (units / "greenworker@.service").read_text())
         self.write("/usr/lib/sysusers.d/greenworker.conf", (units / "greenworker.sysusers.conf").read_text())
@@ -142,3 +146,9 @@ class Container:
         if code != 0 or "Exiting container" not in console.read_text(errors="replace"):
             raise AssertionError(f"exit code {code}\n{printed}\n{console.read_text(errors='replace')[-4_000:]}")
         return printed
+
+
+def labelled(output: str) -> dict[str, str]:
+    """Return the ``label: outcome`` lines that a script has printed before its journal."""
+    lines = output.partition("--- journal")[0].splitlines()
+    return {label: value for label, _, value in (line.partition(": ") for line in lines)}

@@ -112,9 +112,10 @@ for _ in $(seq 100); do [ "$(state greenworker@broken.service ActiveState)" = fa
 echo "broken: $(state greenworker@broken.service ExecMainStatus) $(state greenworker@broken.service NRestarts) restarts"
 echo "complaint: $(journal greenworker@broken.service | grep -c 'concurency')"
 
+until_ is $pair ActiveState active
 echo "without a broker: $(state $pair ActiveState), $(state $pair StatusText)"
 redis-server --port 7391 --save '' --daemonize yes >/dev/null
-until_ is $pair ActiveState active
+until_ runs $pair 0
 main=$(state $pair MainPID)
 echo "processes: $(pgrep -c -P "$main")"
 blocking=$(to_pair shop.block_once 600 /var/lib/greenworker/pair/blocked)

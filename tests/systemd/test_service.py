@@ -11,12 +11,12 @@ import pytest
 
 from tests.conftest import skip_or_fail
 from tests.support.repository.manual import blocks
-from tests.systemd.container import REPOSITORY, Container, missing
+from tests.systemd.container import REPOSITORY, Container, labelled, missing
 
 pytestmark = [pytest.mark.systemd, pytest.mark.full, pytest.mark.timeout(280)]
 HERE = Path(__file__).parent
 UNIT = REPOSITORY / "systemd" / "greenworker@.service"
-EXPOSURE = 1.3  # the score with our hardening; `systemd-analyze security` gives a typical Celery unit 9.2
+GUIDE = REPOSITORY / "docs" / "how-to" / "systemd.md"
 BOOT_TIMEOUT = 250.0  # about a minute on an idle machine
 
 INI = """
@@ -104,9 +104,7 @@ def output(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     with Container(tmp_path_factory.mktemp("systemd")) as container:
         container.install_greenworker()
         container.write("/opt/shop/shop.py", (HERE / "shop.py").read_text())
-        [commands] = [
-            each.text for each in blocks(REPOSITORY / "docs" / "how-to" / "deployment.md") if "systemctl" in each.text
-        ]
+        [commands] = [each.text for each in blocks(GUIDE) if "systemd-sysusers" in each.text]
         for name in ("systemd", "examples"):  # the repository may be in /tmp, which the container has for itself
             container.copy(REPOSITORY / name, f"/opt/source/{name}")
         container.write("/manual.sh", BY_HAND + commands)
@@ -128,8 +126,7 @@ def told(request: pytest.FixtureRequest, output: str) -> dict[str, str]:
     """The script's output as a mapping of label to value. It is also printed, so that a failed test shows it."""
     skip_or_fail(request, missing())
     print(output)
-    lines = output.partition("--- journal")[0].splitlines()
-    return {label: value for label, _, value in (line.partition(": ") for line in lines)}
+    return labelled(output)
 
 
 def test_systemd_analyze_verify_reports_nothing(told: dict[str, str]) -> None:
@@ -192,7 +189,7 @@ def test_full_disk_does_not_stop_the_service(told: dict[str, str]) -> None:
 
 
 def test_service_waits_for_its_broker(told: dict[str, str]) -> None:
-    assert told["without a broker"] == "activating, waiting for the broker"
+    assert told["without a broker"] == "active, waiting for the broker"
     assert told["processes"] == "2"
 
 
@@ -232,17 +229,23 @@ def test_the_hardening_denies_nothing_that_is_needed(told: dict[str, str]) -> No
     assert told["denied"] == "0"
 
 
-def test_exposure_score_stays_low(request: pytest.FixtureRequest) -> None:
+@pytest.mark.parametrize(("drop_in", "exposure"), [(None, 1.7), ("strict.conf", 1.3)])
+def test_exposure_score_stays_low(
+    request: pytest.FixtureRequest, tmp_path: Path, drop_in: str | None, exposure: float
+) -> None:
+    """``systemd-analyze security`` gives a typical Celery unit 9.2."""
     skip_or_fail(request, missing())
+    unit = tmp_path / UNIT.name
+    unit.write_text(UNIT.read_text() + ((UNIT.parent / "drop-ins" / drop_in).read_text() if drop_in else ""))
     done = subprocess.run(
-        ["systemd-analyze", "security", "--no-pager", "--offline=true", str(UNIT)],
+        ["systemd-analyze", "security", "--no-pager", "--offline=true", str(unit)],
         capture_output=True,
         text=True,
         timeout=20,
         check=True,
     )
     overall = next(line for line in done.stdout.splitlines() if "Overall exposure level" in line)
-    assert float(overall.split(": ")[1].split()[0]) <= EXPOSURE, done.stdout
+    assert float(overall.split(": ")[1].split()[0]) <= exposure, done.stdout
 
 
 CELERYS = """
@@ -259,8 +262,7 @@ Restart=always
 def test_manuals_drop_in_replaces_all_commands_of_a_celery_unit(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     """systemd reports each unknown line and each missing program."""
     skip_or_fail(request, missing())
-    page = blocks(REPOSITORY / "docs" / "how-to" / "deployment.md")
-    [lines] = [each.text for each in page if each.text.startswith("[Service]")]
+    [lines] = [each.text for each in blocks(GUIDE) if each.text.startswith("[Service]")]
     unit, drop_in = tmp_path / "celery.service", tmp_path / "celery.service.d" / "override.conf"
     drop_in.parent.mkdir()
     unit.write_text(CELERYS)

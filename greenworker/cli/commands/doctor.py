@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import getpass
 import heapq
 import re
 import shlex
@@ -162,6 +163,10 @@ def _write(path: Path, proposals: Sequence[next_step.Proposal], facts: Facts) ->
     try:
         with path.open("x", encoding="utf-8") as file:
             file.write(text)
+    except PermissionError:
+        raise UsageError(
+            f"--write: the user {getpass.getuser()} may not create {path}: choose another directory"
+        ) from None
     except OSError as exc:
         raise UsageError(f"--write: expected a new file, got {path}: {exc.strerror}. Choose another name") from None
     return sorted({next_step.command_line(node["setup"], proposals, str(path)) for node in facts.values()})
@@ -170,6 +175,8 @@ def _write(path: Path, proposals: Sequence[next_step.Proposal], facts: Facts) ->
 def _print_restart(path: Path, changes: Sequence[next_step.Proposal], commands: Sequence[str]) -> None:
     if all(each.doubt for each in changes):
         print(f"\nWrote {path}, in which everything is a comment. Only if you enable a setting there, restart with:")
+    elif all("systemctl" in each for each in commands):
+        print(f"\nWrote {path}. Review it, and add it to the service with:")
     else:
         print(f"\nWrote {path}. Review it, and restart the worker in its usual directory with:")
     print("\n".join(map(one_line, commands)))

@@ -19,6 +19,7 @@ from greenworker.cli.reload_wait import reload_and_wait
 from greenworker.cli.values import duration, positive_int
 from greenworker.errors import EXIT_OK, UsageError
 from greenworker.settings.command_line import add_arguments, config_files
+from greenworker.settings.ini import config_path
 
 SUMMARY = "Reload a local worker's code and settings."
 DESCRIPTION = """\
@@ -51,6 +52,7 @@ class LocalWorker:
     pid: int
     parent: int
     cwd: str
+    started_in: str
     arguments: tuple[str, ...]
     has_terminal: bool
     ignores_hangup: bool
@@ -58,10 +60,14 @@ class LocalWorker:
     def __str__(self) -> str:
         return f"process {self.pid}: {one_line(' '.join(('greenworker', *self.arguments)))}"
 
-    def uses_configs(self, configs: Sequence[str]) -> bool:
-        """Return whether the command line names all these config files."""
+    def uses_configs(self, configs: Sequence[str], directory: str | None = None) -> bool:
+        """Return whether the command line names all these config files, which set ``[worker] directory``."""
+        is_in_directory = directory is not None and os.path.realpath(directory) == self.cwd
+        has_moved = is_in_directory or any(word.startswith("--workdir") for word in self.arguments)
+        base = self.started_in if has_moved else self.cwd
         names = (word.removeprefix("--config=").removeprefix("-C") for word in self.arguments)
-        return set(map(os.path.realpath, configs)) <= {os.path.realpath(Path(self.cwd, name)) for name in names}
+        own = {os.path.realpath(base / config_path(name)) for name in names}
+        return {os.path.realpath(config_path(name)) for name in configs} <= own
 
     def reload(self) -> None:
         """Send SIGHUP. Raise UsageError if that fails or would not reload the worker."""
@@ -106,7 +112,8 @@ def run(namespace: argparse.Namespace) -> int:
     found = [
         worker
         for worker in running
-        if (not pids or worker.pid in pids) and (not configs or worker.uses_configs(configs))
+        if (not pids or worker.pid in pids)
+        and (not configs or worker.uses_configs(configs, namespace.project_directory))
     ]
     missing = set(pids) - {worker.pid for worker in found}
     if missing or not found:
@@ -155,10 +162,9 @@ def _inspect_process(pid: int) -> LocalWorker | None:
         return None
     try:
         cwd = str((proc / "cwd").readlink())
-        if any(word.startswith("--workdir") for word in arguments):  # its files are relative to where it was started
-            variables = (proc / "environ").read_text(errors="replace").split("\0")
-            cwd = next((each.removeprefix("PWD=") for each in variables if each.startswith("PWD=")), cwd)
+        variables = (proc / "environ").read_text(errors="replace").split("\0")
+        started_in = next((each.removeprefix("PWD=") for each in variables if each.startswith("PWD=")), cwd)
     except OSError:  # it belongs to another user
-        cwd = ""
+        cwd = started_in = ""
     ignored = int(status["SigIgn"], 16) >> (signal.SIGHUP - 1) & 1
-    return LocalWorker(pid, int(stat[1]), cwd, tuple(arguments), stat[4] != "0", bool(ignored))
+    return LocalWorker(pid, int(stat[1]), cwd, started_in, tuple(arguments), stat[4] != "0", bool(ignored))

@@ -168,6 +168,16 @@ def test_missing_dependency_error_shows_import_line(write: Write, tmp_path: Path
     assert ".py:1, in <module>: import project_missing_library" in text
 
 
+def test_import_error_shows_its_cause(write: Write) -> None:
+    name = write("""\
+        try:
+            open('/nowhere/shop.log')
+        except OSError as exc:
+            raise ValueError("Unable to configure handler 'file'") from exc
+        """)
+    assert "caused by FileNotFoundError: [Errno 2] No such file or directory: '/nowhere/shop.log'" in message(name)
+
+
 def test_syntax_error_shows_location(write: Write, tmp_path: Path) -> None:
     name = write("def broken(:\n")
     assert f"{tmp_path / name}.py:1: def broken(:" in message(name)

@@ -179,3 +179,10 @@ def test_a_limit_that_would_remove_another_or_stop_the_worker_is_only_a_comment(
 def test_the_command_line(old, setup, new):
     setup = {**SETUP, **setup, "arguments": list(mask_arguments(old.split()))}
     assert command_line(setup, [Proposal("worker", GROW, "")], "next.ini") == f"{new} -C next.ini"
+
+
+def test_a_service_gets_the_file_as_a_drop_in():
+    setup = {**SETUP, "arguments": ["worker", "-C", "/etc/greenworker/shop.ini"]}
+    install, reload = command_line(setup, [Proposal("worker", GROW, "")], "/srv/my shop/next.ini").split(" && ")
+    assert install.startswith("sudo install -D -m 644 '/srv/my shop/next.ini' /etc/greenworker/shop.ini.d/doctor-2")
+    assert reload == "sudo systemctl reload greenworker@shop"

@@ -37,6 +37,24 @@ def test_each_state_change_is_notified(tmp_path):
         assert ending["STOPPING"] == "1" and int(ending["EXTEND_TIMEOUT_USEC"]) > 1_000_000
 
 
+def test_a_missing_broker_delays_ready_by_five_seconds_after_the_import(tmp_path, monkeypatch):
+    address = str(tmp_path / "notify")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(address)
+        systemd.settimeout(5.0)
+        service = SystemdNotifier(address)
+
+        def told(now, is_loaded):
+            with monkeypatch.context() as patch:
+                patch.setattr("time.monotonic", lambda: now)
+                service.notify(Report(), alive=False, is_loaded=is_loaded)
+            return systemd.recv(4096).decode().splitlines()
+
+        assert told(0, False) == told(100, False) == ["STATUS=importing the project"]
+        assert told(101, True) == told(105, True) == ["STATUS=waiting for the broker"]
+        assert told(106, True) == ["STATUS=waiting for the broker", "READY=1"]
+
+
 def test_nothing_is_sent_without_notify_socket():
     service = SystemdNotifier.from_environ({})
     service._make_socket = lambda *_: pytest.fail("a socket was opened")

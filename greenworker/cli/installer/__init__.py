@@ -1,0 +1,1 @@
+"""The parts of ``greenworker service``: what a service consists of, its files, and the dialogue with systemd."""

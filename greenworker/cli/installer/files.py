@@ -1,0 +1,123 @@
+"""Writes a service's files. The rules:
+
+* A file begins with a checksum of its text. One that no longer matches has been edited, and is never replaced.
+* Root owns every file, because the settings say as whom root's commands run. A private file is at no moment readable
+  by anyone but the service.
+"""
+
+from __future__ import annotations
+
+import grp
+import hashlib
+import os
+import pwd
+import struct
+import tempfile
+from pathlib import Path
+
+from greenworker.base.records import record
+from greenworker.cli.installer import texts
+from greenworker.cli.installer.plan import ServicePlan
+from greenworker.errors import GreenworkerError
+
+UNIT_DIRECTORY = Path("/etc/systemd/system")
+DROP_IN = "10-install.conf"  # sorts before override.conf, from systemctl edit, so that the operator's lines win
+
+# A POSIX ACL, as in <linux/posix_acl_xattr.h>: a version, and then (tag, permissions, id) in the order of these tags
+_ACL_ATTRIBUTE = "system.posix_acl_access"
+_ACL_VERSION = 2
+_OWNER, _NAMED_USER, _GROUP, _MASK, _OTHERS = 0x01, 0x02, 0x04, 0x10, 0x20
+
+
+@record
+class ServiceFile:
+    """A file to write. ``shown`` is its text with the secrets masked, if it is private."""
+
+    path: Path
+    text: str
+    shown: str | None = None
+
+
+def drop_in_path(plan: ServicePlan) -> Path:
+    return UNIT_DIRECTORY / f"{plan.unit_name}.service.d" / DROP_IN
+
+
+def files_of(plan: ServicePlan) -> list[ServiceFile]:
+    """Return the files of a service, the template first."""
+    files = [
+        ServiceFile(UNIT_DIRECTORY / texts.TEMPLATE, texts.template_text()),
+        ServiceFile(drop_in_path(plan), texts.drop_in_text(plan)),
+        ServiceFile(plan.ini_file, texts.ini_text(plan), texts.ini_text(plan, masked=True)),
+    ]
+    if plan.worker.get("environment_file") == str(plan.environment_file):
+        shown = texts.environment_text(plan, masked=True)
+        files.append(ServiceFile(plan.environment_file, texts.environment_text(plan), shown))
+    return files
+
+
+def _signed(text: str) -> str:
+    checksum = hashlib.sha256(text.encode(errors="surrogateescape")).hexdigest()[:8]
+    return f"# Written by greenworker service install, which never replaces an edited file ({checksum}).\n{text}"
+
+
+def present_text(path: Path) -> str | None:
+    """Return the text of a file without its checksum, or None if there is no such file."""
+    content = _content(path)
+    return content if content is None or is_edited(path) else content.partition("\n")[2]
+
+
+def is_edited(path: Path) -> bool:
+    """Return whether there is a file that someone else has written or changed."""
+    content = _content(path)
+    return content is not None and content != _signed(content.partition("\n")[2])
+
+
+def _content(path: Path) -> str | None:
+    try:
+        return path.read_text("utf-8", "surrogateescape")
+    except FileNotFoundError:
+        return None
+    except OSError as exc:
+        raise GreenworkerError(f"cannot read {path}: {exc.strerror}. Run this command with sudo") from None
+
+
+def write(file: ServiceFile, plan: ServicePlan) -> None:
+    """Create or replace a file in one step. Raise GreenworkerError on failure."""
+    try:
+        file.path.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=file.path.parent, prefix=".") as private:
+            draft = Path(private, file.path.name)
+            draft.write_text(_signed(file.text), "utf-8", "surrogateescape")
+            if file.shown is not None:
+                _let_only_service_read(draft, plan)
+            draft.replace(file.path)
+    except OSError as exc:
+        raise GreenworkerError(f"cannot write {file.path}: {exc.strerror}") from None
+
+
+def _let_only_service_read(path: Path, plan: ServicePlan) -> None:
+    """The members of ``file_group`` may read too, because senders need the settings to find the embedded broker."""
+    account = plan.account
+    if plan.file_group or _is_only_member(account, plan.gid):
+        os.chown(path, 0, plan.gid)
+        path.chmod(0o640)
+        return
+    entries = ((_OWNER, 6, 0), (_NAMED_USER, 4, account.pw_uid), (_GROUP, 0, 0), (_MASK, 4, 0), (_OTHERS, 0, 0))
+    acl = struct.pack("<I", _ACL_VERSION) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+    try:
+        os.setxattr(path, _ACL_ATTRIBUTE, acl)
+    except OSError as exc:
+        raise GreenworkerError(
+            f"cannot keep {path.name} from the other members of {account.pw_name}'s group, because its file system "
+            f"refuses ACLs ({exc.strerror}). Name a group that has no other members with --gid"
+        ) from None
+
+
+def _is_only_member(account: pwd.struct_passwd, gid: int) -> bool:
+    try:
+        members = set(grp.getgrgid(gid).gr_mem)
+    except KeyError:
+        return False
+    members.update(each.pw_name for each in pwd.getpwall() if each.pw_gid == gid)
+    # Directory services do not list their users, so a group with no known member at all may have many.
+    return members == {account.pw_name}

@@ -1,0 +1,216 @@
+"""What ``greenworker service install --dry-run`` would write. tests/systemd has the real installation."""
+
+import os
+import pwd
+import subprocess
+
+import pytest
+
+from greenworker.cli import main
+from greenworker.cli.installer import celery_unit, files, plan
+from greenworker.settings import load_settings
+from greenworker.settings.environment_file import read_variables
+from greenworker.settings.ini import SourceFile
+from tests.support.celery_compat.units import MULTI_VARIABLES, multi_unit
+
+USER = pwd.getpwuid(os.getuid()).pw_name
+
+
+class Preview:
+    """The output of a dry run."""
+
+    def __init__(self, code, captured, folder):
+        self.code, self.errors, self._folder = code, captured.err, folder
+        parts = (part.split(" <==\n") for part in captured.out.split("==> ")[1:])
+        self.files = {path.rpartition("/")[2]: text for path, text in parts}
+
+    @property
+    def settings(self):
+        (self._folder / "preview.ini").write_text(self.files["shop.ini"])
+        overrides = {("worker", "environment_file"): os.devnull}
+        return load_settings(config_files=[self._folder / "preview.ini"], overrides=overrides, environ={})
+
+    @property
+    def variables(self):
+        return read_variables(SourceFile(self._folder, self.files["shop.env"])).values
+
+
+@pytest.fixture
+def install(tmp_path, monkeypatch, capsys):
+    """Run the command in ``tmp_path``, on a machine with eight cores whose /etc is empty."""
+    for name in [name for name in os.environ if name.startswith("GREENWORKER_") or plan.PROJECT_VARIABLES.match(name)]:
+        monkeypatch.delenv(name)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(plan, "SERVICE_DIRECTORY", tmp_path / "etc")
+    monkeypatch.setattr(files, "UNIT_DIRECTORY", tmp_path / "units")
+    monkeypatch.setattr(celery_unit, "cpu_count", lambda: 8)
+    umask = os.umask(0o022)
+
+    def run(*arguments, user=("--user", USER)):
+        code = main.run(["service", "install", "shop", "--dry-run", *user, *arguments])
+        return Preview(code, capsys.readouterr(), tmp_path)
+
+    yield run
+    os.umask(umask)
+
+
+@pytest.fixture
+def from_unit(install, tmp_path, monkeypatch):
+    """Install from a unit with these lines. ``project`` is what print-config, which needs a process, would say."""
+
+    def run(lines, *arguments, project=""):
+        (tmp_path / "celery.service").write_text(lines if lines.startswith("[") else f"[Service]\n{lines}\n")
+        printed = subprocess.CompletedProcess([], 0, f"[worker]\n{project}\n", "")
+        monkeypatch.setattr(celery_unit, "run_as_service", lambda *_: printed)
+        return install("--from", "./celery.service", *arguments)
+
+    return run
+
+
+def test_flags_become_a_short_ini_file_and_nothing_is_written(install, tmp_path):
+    preview = install("-A", "proj", "-Q", "mail,hooks", "--thread-safe", "-c", "100", "-B", "--umask", "027")
+    assert list(tmp_path.iterdir()) == []
+    worker = preview.settings.worker
+    assert (worker.app, worker.queues, worker.concurrency) == ("proj", ("mail", "hooks"), 100)
+    assert (worker.directory, worker.user, worker.processes) == (str(tmp_path), USER, 1)
+    assert preview.settings.task.begins_green
+    assert preview.settings.beat.enabled
+    assert preview.settings.log.format == "text"
+    assert "UMask=0027" in preview.files["10-install.conf"]
+
+
+def test_an_invalid_flag_is_refused(install):
+    preview = install("-A", "proj", "-c", "many")
+    assert (preview.code, preview.files) == (78, {})
+    assert "[worker] concurrency" in preview.errors
+
+
+def test_a_directory_of_root_needs_an_explicit_user(install):
+    preview = install("-A", "proj", "--workdir", "/usr", user=())
+    assert preview.code == 64
+    assert "--user root" in preview.errors
+
+
+def test_a_symlink_stays_one(install, tmp_path):
+    (tmp_path / "release").mkdir()
+    (tmp_path / "current").symlink_to("release")
+    assert install("-A", "proj", "--workdir", "current").settings.worker.directory == str(tmp_path / "current")
+
+
+def test_secrets_are_masked_and_stay_out_of_the_unit(install, monkeypatch):
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", "redis://:hunter2@host/1")
+    monkeypatch.setenv("CELERY_TOKEN", "hunter2")
+    preview = install("-A", "proj", "-b", "redis://:hunter2@host/0")
+    assert "hunter2" not in str(preview.files) + preview.errors
+    assert set(preview.variables) == {"CELERY_RESULT_BACKEND", "CELERY_TOKEN"}
+
+
+def test_the_settings_of_a_file_are_taken_and_flags_override_them(install, tmp_path):
+    (tmp_path / "mine.ini").write_text("[worker]\napp = proj\nnice = 2\n[worker mail]\n[worker export]\n")
+    settings = install("-C", "mine.ini", "--worker-nice", "5").settings
+    assert (settings.worker.app, settings.worker.nice, list(settings.workers)) == ("proj", 5, ["mail", "export"])
+
+
+def test_an_ini_file_that_was_written_by_hand_stays_and_names_the_user(install, tmp_path):
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc" / "shop.ini").write_text("[worker]\napp = proj\n")
+    assert f"directory = {tmp_path}\n  user = {USER}" in install("-A", "other").errors
+    (tmp_path / "etc" / "shop.ini").write_text("[worker]\napp = proj\ndirectory = /srv\nuser = daemon\n")
+    preview = install("-A", "other")
+    assert set(preview.files) == {"greenworker@.service", "10-install.conf"}
+    assert "User=daemon" in preview.files["10-install.conf"]
+    assert "EnvironmentFile=" not in preview.files["10-install.conf"]
+    assert "Your flags do not change it" in preview.errors
+
+
+def test_the_template_of_an_older_version_stays(install, tmp_path):
+    (tmp_path / "units").mkdir()
+    (tmp_path / "units" / "greenworker@.service").write_text("[Service]\nPrivateUsers=yes\n")
+    preview = install("-A", "proj")
+    assert "greenworker@.service" not in preview.files
+    assert "not the unit of this version" in preview.errors
+
+
+def test_celerys_documented_unit_starts_like_prefork(from_unit, tmp_path):
+    (tmp_path / "variables").write_text(MULTI_VARIABLES + 'GREETING="100% $ure"\n')
+    preview = from_unit(multi_unit("celery", "/usr", tmp_path / "variables"))
+    settings = preview.settings
+    assert (settings.worker.app, settings.worker.directory, settings.worker.concurrency) == ("proj", "/usr", 8)
+    assert (settings.task.isolation, settings.task.time_limit, settings.log.file) == ("process", 300, None)
+    assert settings.origin("worker", "name").is_default
+    assert preview.variables == {"GREETING": "100% $ure"}
+    assert "Left out the log file" in preview.errors
+
+
+def test_each_node_of_celery_multi_becomes_a_named_worker(from_unit):
+    command = "ExecStart=/bin/celery multi start a b c -A proj -c:a 3 -Q:b,c mail -P:c gevent -l:c debug"
+    preview = from_unit(command, project="queues = main")
+    workers = preview.settings.workers
+    found = {name: (each.queues, each.concurrency, each.isolation, each.pool) for name, each in workers.items()}
+    assert found == {
+        "a": (("main",), 3, "process", None),
+        "b": (("mail",), 8, "process", None),
+        "c": (("mail",), None, None, "gevent"),
+    }
+    assert "Left out [log] level of the node c" in preview.errors
+
+
+@pytest.mark.parametrize(
+    ("command", "project", "concurrency", "isolation"),
+    [
+        ("/venv/bin/celery -A proj worker", "", "8", "process"),
+        ("/venv/bin/celery -A proj worker", "concurrency = 3", None, "process"),
+        ("/venv/bin/python3 -m celery --app=proj worker -P prefork --autoscale 9,2", "", None, "process"),
+        ("/venv/bin/celery -A proj worker -P gevent -c 500", "", "500", None),
+        ("/bin/bash -lc 'exec celery -A proj worker -P threads -c ${N:-20}'", "", "20", None),
+    ],
+)
+def test_the_pool_decides_where_it_starts(from_unit, command, project, concurrency, isolation):
+    preview = from_unit(f"ExecStart={command}", project=project)
+    values = dict(line.split(" = ") for line in preview.files["shop.ini"].splitlines() if " = " in line)
+    assert (values["app"], values.get("concurrency"), values.get("isolation")) == ("proj", concurrency, isolation)
+    assert "Left out the rest" not in preview.errors
+
+
+def test_what_cannot_be_carried_over_is_named(from_unit, tmp_path):
+    (tmp_path / "celery.service.d").mkdir()
+    (tmp_path / "celery.service.d" / "override.conf").write_text(
+        "[Service]\nEnvironment='A=two words' B=100%%\nNice=5\n"
+    )
+    command = "ExecStart=/bin/sh -c 'KEY=hunter2 celery -A proj worker -B -O fair --tenant=x --purge >> /log'"
+    preview = from_unit(f"Environment=A=old\nExecStartPre=/bin/true\n{command}")
+    for text in "ExecStartPre=", "ExecStart=: KEY >> /log", "-B,", "-O:", "--tenant,", "--purge:", "runs as root":
+        assert text in preview.errors
+    assert "hunter2" not in preview.errors
+    assert not preview.settings.beat.enabled
+    assert preview.variables == {"A": "two words", "B": "100%"}
+    assert "Nice=5" in preview.files["10-install.conf"]
+
+
+@pytest.mark.parametrize(
+    ("lines", "project", "expected"),
+    [
+        ("ExecStart=/venv/bin/celery -A proj beat", "", "got 'celery beat'"),
+        ("ExecStart=/srv/start.sh", "", "got the program /srv/start.sh"),
+        ("ExecStart=/bin/celery worker", "", "add -A"),
+        ("EnvironmentFile=/nowhere\nExecStart=/bin/celery -A proj worker", "", "/nowhere: cannot read"),
+        ("ExecStart=/bin/celery -A proj worker", "# worker_pool: no effect", "with -P"),
+    ],
+)
+def test_a_unit_that_cannot_be_understood_is_refused(from_unit, lines, project, expected):
+    preview = from_unit(lines, project=project)
+    assert (preview.code, preview.files) == (64, {})
+    assert expected in preview.errors
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("setting", "expected"),
+    [("worker_concurrency=3", "isolation = process"), ("worker_pool='gevent'", "name a worker_pool")],
+)
+def test_the_projects_own_settings_are_asked_for(install, tmp_path, setting, expected):
+    (tmp_path / "proj.py").write_text(f"from celery import Celery\napp = Celery()\napp.conf.update({setting})\n")
+    (tmp_path / "celery.service").write_text("[Service]\nExecStart=/bin/celery -A proj worker\n")
+    preview = install("--from", "./celery.service")
+    assert expected in preview.files.get("shop.ini", preview.errors)
+    assert "concurrency" not in preview.files.get("shop.ini", "")
