@@ -53,7 +53,7 @@ def web_url() -> Iterator[str]:
     server.server_close()
 
 
-@pytest.mark.quick_cases("README", "getting-started/from-celery")
+@pytest.mark.quick_cases("getting-started/first-tasks", "getting-started/from-celery")
 @pytest.mark.parametrize("page", WITH_CODE, ids=page_id)
 def test_examples_on_page_run(page: Path, tmp_path: Path, web_url: str, request: pytest.FixtureRequest) -> None:
     """They run in a copy of the repository, in a copy of ``examples`` if the page says so, or in an empty folder."""
