@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
 COMMANDS = {
     "worker": "greenworker.cli.commands.worker",
-    INSTALLER: "greenworker.cli.commands.service",
     "call": "greenworker.cli.commands.call",
     "status": "greenworker.cli.commands.status",
     "queues": "greenworker.cli.commands.queues",
@@ -44,6 +43,7 @@ COMMANDS = {
     "unpark": "greenworker.cli.commands.unpark",
     "migrate": "greenworker.cli.commands.migrate",
     "beat": "greenworker.cli.commands.beat",
+    INSTALLER: "greenworker.cli.commands.service",
     "check-config": "greenworker.cli.commands.check_config",
     "print-config": "greenworker.cli.commands.print_config",
 }

@@ -18,10 +18,11 @@ from greenworker.cli.installer.files import ServiceFile
 from greenworker.cli.installer.plan import STATE_DIRECTORY, ServicePlan, absolute
 from greenworker.cli.output import print_stderr
 from greenworker.cli.values import duration
-from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, EXIT_UNAVAILABLE, GreenworkerError, UsageError
+from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, EXIT_UNAVAILABLE, GreenworkerError, SettingsError, UsageError
 from greenworker.settings.command_line import add_arguments, config_files, flag_values
 from greenworker.settings.environment_file import read_variables
 from greenworker.settings.ini import CONFIG_VARIABLE, read_file, read_files
+from greenworker.settings.sources import from_overrides
 
 SUMMARY = "Install a project's worker as a systemd service, or uninstall it."
 DESCRIPTION = """\
@@ -84,6 +85,8 @@ def run(namespace: argparse.Namespace) -> int:
     """Install or uninstall the service, and return the exit code."""
     if not NAME.fullmatch(namespace.name):
         raise UsageError(f"NAME: expected letters, digits, - and _, such as shop, got {namespace.name!r}")
+    if problems := [problem for value in from_overrides(flag_values(namespace)) if (problem := value.convert()[1])]:
+        raise SettingsError([str(problem) for problem in problems])
     if not namespace.dry_run:
         processes.require_root_and_systemd()
     os.umask(0o022)  # the service must be able to enter the new directories, whatever root's umask is

@@ -78,7 +78,8 @@ def test_every_command_takes_the_global_options(name: str) -> None:
     parser = main.Parser()
     main.configure(importlib.import_module(main.COMMANDS[name]), parser)
     options = "-A proj -b redis:// --result-backend redis:// --loader app --workdir /srv -q --no-color --skip-checks"
-    namespace, unknown = parser.parse_known_args([*options.split(), "1"])
+    words = ["install", "1"] if name == "service" else ["1"]
+    namespace, unknown = parser.parse_known_args([*options.split(), *words])
     assert namespace.workdir == "/srv"
     assert unknown in ([], ["1"])
 

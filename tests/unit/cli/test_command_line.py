@@ -32,6 +32,7 @@ SHOWN = {
     "beat": BROKER
     | {STATE, "--worker-app", "--beat-timezone", "--beat-lease-timeout", "--log-level", "--log-format"}
     | {"--beat-scheduler", "--beat-schedule-file", "--beat-max-interval"},
+    "service": {"--worker-app"},
     "reload": set(),
     "check-config": set(),
     "print-config": set(),
@@ -78,18 +79,20 @@ def test_unknown_flag_suggests_closest_match(command: str, capsys: pytest.Captur
     names = {"--concurency=5": "--concurrency", "--confg": "--config", "--task-serialiser": "--task-serializer"}
     names |= {"--kwarg": "--kwargs", "--countdwn": "--countdown"} if command == "call" else {}
     names |= {"--forse": "--force"} if command == "purge" else {}
+    words = {"call": ["shop.add"], "service": ["install", "shop"]}.get(command, [])
     for wrong, right in names.items():
-        code, out, err = ran(capsys, command, *(["shop.add"] if command == "call" else []), wrong)
+        code, out, err = ran(capsys, command, *words, wrong)
         assert (code, out) == (64, "")
         flag = wrong.partition("=")[0]
         assert err.endswith(f"greenworker {command}: unknown option {flag}, did you mean {right}?\n")
-    assert ran(capsys, command, "--qqqqq")[2].endswith("unknown option --qqqqq, see --help\n")
+    assert ran(capsys, command, *words, "--qqqqq")[2].endswith("unknown option --qqqqq, see --help\n")
 
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_settings_hidden_from_help_are_accepted(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     """A bad value for one is reported as an invalid setting, not as an unknown flag."""
     actions = {"call": "shop.add", "failed": "list", "dead": "list", "inspect": "ping", "control": "heartbeat"}
+    actions["service"] = "install shop"
     words = actions.get(command, "").split()
     code, _, err = ran(capsys, command, *words, "--worker-strict", "maybe", "--log-color=pink")
     assert code == 78
