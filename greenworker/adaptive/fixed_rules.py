@@ -76,9 +76,9 @@ class FixedRules:
             return
         self._update_averages(task, use, seconds - use.lock_wait)
         if self._needs_limit(task):
-            self.assign(task, use.service or task.fixed_service)
+            self.assign(task, use.service or task.fixed_service or task.login_server)
         else:
-            task.set_fixed_service(None)
+            self.assign(task, None)
 
     def _update_averages(self, task: TaskState, use: FixedUse, seconds: float) -> None:
         weight = RUN_WEIGHT
@@ -96,6 +96,8 @@ class FixedRules:
 
     def assign(self, task: TaskState, service: Service | None) -> None:
         """Give a name the limit of ``service``, or none if it is exempt from that."""
+        is_server = service is not None and service.fixed_limit is not LOCK
+        task.login_server = service if is_server and not self._has_max_running(task.name) else None
         if service is None or self._is_exempt(task, service):
             task.set_fixed_service(None)
         else:

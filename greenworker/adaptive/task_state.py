@@ -96,6 +96,7 @@ class TaskState:
         self.refusals = Refusals(floor)
         self.services: list[Service] = []  # those that most of its recent runs have called
         self.fixed_service: Service | None = None  # see fixed_rules
+        self.login_server: Service | None = None  # the same for mail and SSH, even if the concurrency is fixed
         self.progress_at = -math.inf  # it stands still while a run hangs
         self.ssh_host = ""  # of its last login
         self.locks: set[str] = set()  # the first two that it has waited for or held

@@ -17,11 +17,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from greenworker.base import patterns
-from greenworker.cli.findings import Facts, known_to_share, may_run_green
 from greenworker.cli.output import one_line
+from greenworker.diagnosis.facts import Limit, Setup
 from greenworker.diagnosis.holds import LOGINS
 from greenworker.diagnosis.losses import NOTABLE_SHARE, Losses
-from greenworker.diagnosis.model import Finding, Row, max_running, section_for
+from greenworker.diagnosis.model import Deployment, Finding, max_running, section_for
+from greenworker.diagnosis.tasks import TaskSummary, known_to_share
 from greenworker.isolation.placement.verdicts import Cause
 from greenworker.settings.ini import OWN_DROP_INS, SERVICE_DIRECTORY
 from greenworker.settings.named import AUTO, PROCESS
@@ -29,7 +30,7 @@ from greenworker.settings.table import ROW_BY_NAME
 
 WANTED_GAIN = 4  # times the baseline; if fewer runs fit on a core, the core would be the limit
 NO_CANDIDATE = "no task has so far been busy, mostly waited, and been able to run in green threads"
-HEADER = "# Proposed by greenworker doctor from the runs so far. Review it, and ask the doctor again after the restart."
+HEADER = "# Proposed by greenworker doctor from the runs so far. Review it, and ask the doctor again once it applies."
 
 
 class Proposal(NamedTuple):
@@ -41,65 +42,78 @@ class Proposal(NamedTuple):
     doubt: str = ""
 
 
-def propose(facts: Facts, tasks: Mapping[str, Row], results: Sequence[Finding]) -> list[Proposal]:
+def setups(found: Deployment) -> list[Setup]:
+    """Return how each worker was started, or nothing if one of them is too old to say."""
+    known = [node.setup for node in found.facts.values() if node.setup is not None]
+    return known if len(known) == len(found.facts) else []
+
+
+def propose(found: Deployment, tasks: Sequence[TaskSummary], findings: Sequence[Finding]) -> list[Proposal]:
     """Return the next step. Of several proposals for one task name's section, the first wins."""
-    cures = [Proposal(*pair, each.text) for each in results for pair in each.sections.items()]
+    if not setups(found):
+        return []
+    cures = [Proposal(section, values, each.text) for each in findings for section, values in each.sections.items()]
     chosen: list[Proposal] = []
-    for each in *cures, *_for_tasks(facts, tasks):
+    for each in *cures, *_for_tasks(found, tasks):
         if not any(patterns.matches(each.section, earlier.section) for earlier in chosen):
             chosen.append(each)
-    return [*_for_worker(facts, tasks), *sorted(chosen, key=lambda each: each.section)]
+    return [*_for_worker(setups(found), tasks), *sorted(chosen, key=lambda each: each.section)]
 
 
-def _for_worker(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
-    setup, *others = (node["setup"] for node in facts.values())
-    baseline = setup["baseline"] * (setup["processes"] or 1)
-    if setup["name"] or any(
-        each[key] != setup[key] for each in others for key in ("baseline", "may_grow", "processes")
-    ):
+def _for_worker(workers: Sequence[Setup], tasks: Sequence[TaskSummary]) -> Iterator[Proposal]:
+    setup = workers[0]
+    if setup.name or len({(each.baseline, each.may_grow, each.processes) for each in workers}) > 1:
         yield Proposal("worker", {}, "The workers differ, so turn each one's concurrency into min_concurrency yourself")
         return
-    waiting = [task for task in tasks.values() if task["per_core"]]
-    if not (waiting and setup["may_grow"]):
+    waiting = [(task.costs.seconds, task.per_core) for task in tasks if task.costs and task.per_core]
+    if not (waiting and setup.may_grow):
         seen = "the worker's pool, -c 1 or max_tasks_per_child = 1 asks for that" if waiting else NO_CANDIDATE
         yield Proposal("worker", {}, f"The concurrency stays as it is, because {seen}")
         return
-    if setup["is_fixed"] and setup.get("is_thread_safe"):
-        yield Proposal("worker", {}, "The concurrency stays as it is, because it is what your service takes")
-    elif setup["is_fixed"]:
-        seen = f"The worker has run up to {baseline} tasks at once. It keeps that, and runs more while they go well"
-        seen += f", so {baseline} is no longer an upper limit"
-        if setup["is_prefork"]:
-            seen += ". Tasks with isolation = process may get more children, unless you set children"
-        if not setup["is_prefork"]:
-            seen += ". Its green tasks are not examined, so check first that they keep no run's data in a global"
-        yield Proposal("worker", {"concurrency": "auto", "min_concurrency": baseline}, seen)
-    cpu = sum(task["costs"]["seconds"] / task["per_core"] for task in waiting)
-    fit = sum(task["costs"]["seconds"] for task in waiting) / cpu
-    processes = min(setup["cores"], baseline, math.ceil(WANTED_GAIN * baseline / fit))
-    if processes > 1 and setup["processes"] is None:
-        seen = f"About {fit:.0f} of the waiting tasks at once fill a core, and the worker has {setup['cores']} cores"
+    baseline = setup.baseline * (setup.processes or 1)
+    if setup.is_fixed:
+        yield _free_concurrency(setup, baseline)
+    cpu_seconds = sum(seconds / per_core for seconds, per_core in waiting)
+    per_core = sum(seconds for seconds, _ in waiting) / cpu_seconds
+    processes = min(setup.cores, baseline, math.ceil(WANTED_GAIN * baseline / per_core))
+    if processes > 1 and setup.processes in (None, 1):
+        seen = f"About {per_core:.0f} of the waiting tasks at once fill a core, and the worker has {setup.cores} cores"
         yield Proposal("worker", {"processes": processes}, seen)
 
 
-def _for_tasks(facts: Facts, tasks: Mapping[str, Row]) -> Iterator[Proposal]:
-    for name, seen in known_to_share(facts).items():
-        advice = "If other tasks read what it stores there, keep them in child processes too"
-        advice += ". The doctor's report says what to change in the code"
-        yield Proposal(section_for("task", name), {"isolation": PROCESS}, f"Its runs share state: {seen}. {advice}")
-    may_go_green = all(node["setup"]["may_grow"] and node["setup"]["is_prefork"] for node in facts.values())
-    for name, task in tasks.items():
-        losses = Losses(name, facts)
-        if may_go_green and _suits_auto(name, task, facts):
+def _free_concurrency(setup: Setup, baseline: int) -> Proposal:
+    if setup.is_thread_safe:
+        return Proposal("worker", {}, "The concurrency stays as it is, because it is what your service takes")
+    seen = (
+        f"The worker has run up to {baseline} tasks at once. It keeps that, and runs more while they go well, so "
+        f"{baseline} is no longer an upper limit. "
+    )
+    if setup.is_prefork:
+        seen += "Tasks with isolation = process may get more children, unless you set children"
+    else:
+        seen += "Its green tasks are not examined, so check first that they keep no run's data in a global"
+    return Proposal("worker", {"concurrency": "auto", "min_concurrency": baseline}, seen)
+
+
+def _for_tasks(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Proposal]:
+    for name, evidence in known_to_share(found).items():
+        seen = (
+            f"Its runs share state: {evidence}. If other tasks read what it stores there, keep them in child "
+            "processes too. The doctor's report says what to change in the code"
+        )
+        yield Proposal(section_for("task", name), {"isolation": PROCESS}, seen)
+    may_go_green = all(setup.may_grow and setup.is_prefork for setup in setups(found))
+    examined = {name for name, task in found.task_facts() if task.outlook == Cause.EXAMINED}
+    for task in tasks:
+        losses = task.losses
+        suits_auto = task.facts.isolation == PROCESS and task.suits == AUTO and task.may_run_green
+        if may_go_green and suits_auto and task.name in examined:
             yield _to_auto(losses)
-        limits = [
-            node["tasks"][name]["met_limit"] for node in facts.values() if node["tasks"].get(name, {}).get("tally")
-        ]
-        if limits and all(limits) and losses.has_failed_repeatedly and not task["max_running"]:
-            count = sum(each["limit"] for each in limits)
-            yield Proposal(section_for("limit", name), max_running(count), f"It has met a limit: {limits[0]['reason']}")
-        if task["per_core"] and task.get("login_limit"):
-            yield _more_logins(name, task["login_limit"])
+        if losses.has_met_limit_everywhere and losses.has_failed_repeatedly and not task.facts.max_running:
+            seen = f"It has met a limit: {losses.met_limits[0].reason}"
+            yield Proposal(section_for("limit", task.name), max_running(losses.met_limit), seen)
+        if task.per_core and task.facts.login_limit:
+            yield _more_logins(task.name, task.facts.login_limit)
 
 
 def _to_auto(task: Losses) -> Proposal:
@@ -110,38 +124,30 @@ def _to_auto(task: Losses) -> Proposal:
     return Proposal(section_for("task", task.name), {"isolation": AUTO}, seen, doubt)
 
 
-def _more_logins(name: str, limit: Row) -> Proposal:
-    count = max(LOGINS[limit["cause"]], 2 * limit["limit"])
-    seen = f"Each worker runs only {limit['limit']} at once, because runs that {limit['host']} refused would be lost"
+def _more_logins(name: str, limit: Limit) -> Proposal:
+    count = max(LOGINS[limit.cause], 2 * limit.limit)
+    seen = f"Each worker runs only {limit.limit} at once, because runs that {limit.host} refused would be lost"
     doubt = f"only you know whether that server accepts {count} connections from each worker"
     return Proposal(section_for("limit", name), {"max_running": count}, seen, doubt)
 
 
-def _suits_auto(name: str, task: Row, facts: Facts) -> bool:
-    """Return whether the name has ``isolation = process``, and a worker says that ``auto`` would turn it green."""
-    if not may_run_green(task) or task["isolation"] != PROCESS or task["suits"] != AUTO:
-        return False
-    outlooks = [node["tasks"].get(name, {}).get("outlook") for node in facts.values()]
-    return Cause.EXAMINED in outlooks
-
-
-def changes(proposals: Sequence[Proposal], facts: Facts) -> list[Proposal]:
+def changes(proposals: Sequence[Proposal], found: Deployment) -> list[Proposal]:
     """Return the proposals that would change a setting. Those that cannot safely be set have a ``doubt``."""
-    found = []
+    changing = []
     for each in proposals:
-        present, obstacle = _present_values(each, facts)
+        present, obstacle = _present_values(each, found)
         is_set = all(present.get(key) == str(value) for key, value in each.values.items())
         if not is_set:
-            found.append(each._replace(doubt=obstacle or each.doubt))
-    return found
+            changing.append(each._replace(doubt=obstacle or each.doubt))
+    return changing
 
 
-def as_ini(proposals: Sequence[Proposal], facts: Facts) -> str:
+def as_ini(proposals: Sequence[Proposal], found: Deployment) -> str:
     """Return the file, without what is set already. What cannot safely be set is a comment."""
     lines = [HEADER]
     remarks = [each for each in proposals if not each.values]
-    for each in *remarks, *changes(proposals, facts):
-        present, _ = _present_values(each, facts)
+    for each in *remarks, *changes(proposals, found):
+        present, _ = _present_values(each, found)
         values = each.values
         obstacle = each.doubt
         mark = "# " if obstacle else ""
@@ -156,39 +162,44 @@ def as_ini(proposals: Sequence[Proposal], facts: Facts) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _present_values(proposal: Proposal, facts: Facts) -> tuple[dict[str, str], str]:
+def _present_values(proposal: Proposal, found: Deployment) -> tuple[dict[str, str], str]:
     """Return the section that applies to a proposal's tasks at present, and any reason against replacing it."""
     kind, _, pattern = proposal.section.partition(" ")
     count = proposal.values.get("max_running")
     present = None
-    for node in facts.values():
-        if count and not node["setup"]["has_limit_store"]:
+    for node, setup in zip(found.facts.values(), setups(found), strict=True):
+        if count and not setup.has_limit_store:
             return {}, "it needs [cluster] store_url, with the URL of a Redis or PostgreSQL server"
-        given = [(*name.rsplit(".", 1), value) for name, value in node["setup"]["task_settings"].items()]
-        for name in patterns.matching(node["tasks"], pattern):
-            own = node["tasks"][name]["max_running"]
-            if own and count and (own["has_key"] or own["count"] < count):
+        for name in patterns.matching(node.tasks, pattern):
+            own = node.tasks[name].max_running
+            if own and isinstance(count, int) and (own.has_key or own.count < count):
                 return {}, "it would replace the task's present max_running"
-            header = f"{kind} {node['tasks'][name]['sections'][kind]}"
-            values = {key: value for section, key, value in given if section == header}
-            if present not in (None, values) or (values.get("shared") == "yes" and header != proposal.section):
+            header = f"{kind} {node.tasks[name].sections[kind]}"
+            values = _section_values(setup, header)
+            is_shared_with_others = values.get("shared") == "yes" and header != proposal.section
+            if is_shared_with_others or present not in (None, values):
                 return {}, "only one section applies to a task: merge it with those that you have"
             present = values
     return present or {}, ""
 
 
-def command_line(setup: Row, proposals: Sequence[Proposal], path: str) -> str:
+def _section_values(setup: Setup, header: str) -> dict[str, str]:
+    settings = {name.rpartition(".")[::2]: value for name, value in setup.task_settings.items()}
+    return {key: value for (section, key), value in settings.items() if section == header}
+
+
+def command_line(setup: Setup, proposals: Sequence[Proposal], path: str) -> str:
     """Return a worker's command with the file, and without the flags and variables that would override it."""
     rows = [ROW_BY_NAME["worker", key] for each in proposals if each.section == "worker" for key in each.values]
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     for row in rows:
         parser.add_argument(*row.flags)
     parser.add_argument("-C", "--config", action="append")
-    given, kept = parser.parse_known_args(setup["arguments"])
+    given, kept = parser.parse_known_args(setup.arguments)
     if kept == ["worker"] and given.config and Path(given.config[-1]).parent == SERVICE_DIRECTORY:
         return _service_commands(Path(given.config[-1]), path)
-    files = [word for file in (*(given.config or setup["default_files"]), path) for word in ("-C", file)]
-    unset = [word for row in rows if row.variable in setup["variables"] for word in ("env", "-u", row.variable)]
+    files = [word for file in (*(given.config or setup.default_files), path) for word in ("-C", file)]
+    unset = [word for row in rows if row.variable in setup.variables for word in ("env", "-u", row.variable)]
     return shlex.join([*unset, "greenworker", *kept, *files])
 
 

@@ -10,12 +10,14 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from greenworker.base.clock import Timer
 from greenworker.base.resources import default_memory_budget
-from greenworker.control.node import Node
+from greenworker.control.node import IsolationView, Node
+from greenworker.diagnosis.facts import TaskFacts
 from greenworker.diagnosis.holds import describe_hold
+from greenworker.diagnosis.vitals import Hold
 from greenworker.execution.request import Stage
 from greenworker.isolation.placement.verdicts import Cause
 from greenworker.scheduling.stats import TaskStats
@@ -36,8 +38,6 @@ FIXED_LIMITS = ("mail", "ssh", "lock")  # these and the next are causes in ``Con
 GROWING_LIMITS = ("backlog", "unrelated_failures")
 SKIPPED_BY_FLAG = (Cause.NEW, Cause.CHANGED, Cause.INCONCLUSIVE)  # --thread-safe makes such a name green
 
-Row = Mapping[str, Any]
-
 
 class Count(NamedTuple):
     """The tasks of a name that run and wait in this worker, and those of any name that wait in its queue."""
@@ -48,13 +48,10 @@ class Count(NamedTuple):
 
 
 class Holds:
-    """Samples in the timer's thread. Any thread may call ``report``.
-
-    ``isolation`` is ``Isolation.info``, and ``count`` asks the broker for the depths of some queues.
-    """
+    """Samples in the timer's thread. Any thread may call ``report``. ``count`` asks the broker for queues' depths."""
 
     def __init__(
-        self, node: Node, timer: Timer, isolation: Callable[[], Row], count: Callable[[Sequence[str]], Row]
+        self, node: Node, timer: Timer, isolation: IsolationView, count: Callable[[Sequence[str]], Mapping[str, int]]
     ) -> None:
         self._node = node
         self._timer = timer
@@ -77,7 +74,7 @@ class Holds:
                 _, since = self._waits.get(stats, (wait, now))
                 waits[stats] = wait, since
         self._waits = waits
-        held = [stats for stats, _ in self._find(REPORT_AFTER)]
+        held = [stats for stats, _, _ in self._find(REPORT_AFTER)]
         if not held:
             self._counts = {}
             return
@@ -108,34 +105,34 @@ class Holds:
 
     def _log_new(self) -> None:
         for hold in self.report(LOG_AFTER):
-            if (hold["task"], hold["cause"]) not in self._logged:
-                self._logged.add((hold["task"], hold["cause"]))
+            if (hold.task, hold.cause) not in self._logged:
+                self._logged.add((hold.task, hold.cause))
                 finding = describe_hold([hold])
                 logger.warning("%s. Fix: %s", finding.text, finding.fix)
 
-    def report(self, seconds: float = REPORT_AFTER) -> list[dict[str, Any]]:
+    def report(self, seconds: float = REPORT_AFTER) -> list[Hold]:
         """Return the holds that have lasted so long, each with the settings on which its advice depends."""
         counts = self._counts
         holds = []
-        for stats, reason in self._find(seconds):
+        for stats, cause, facts in self._find(seconds):
             count = counts.get(stats.task.name)
             if count is not None and count.waiting + count.queued:
-                holds.append({**count._asdict(), **reason, **self._describe(stats)})
-        holds.sort(key=lambda hold: hold["waiting"], reverse=True)
+                holds.append(self._describe(stats, cause, facts, count))
+        holds.sort(key=lambda hold: hold.waiting, reverse=True)
         return holds[:MAX_HOLDS]
 
-    def _find(self, seconds: float) -> Iterator[tuple[TaskStats, Row]]:
+    def _find(self, seconds: float) -> Iterator[tuple[TaskStats, str, TaskFacts]]:
         now = time.monotonic()
         lasting = {stats: wait for stats, (wait, since) in self._waits.items() if now >= since + seconds}
         if not lasting:
             return
-        children = self._isolation()
+        tasks = self._isolation.tasks()
         for stats, wait in lasting.items():
-            cause = self._cause(stats, wait, children)
-            if cause is not None:
-                yield stats, {"cause": cause, **_placement(stats.task.name, children)}
+            facts = tasks.get(stats.task.name, TaskFacts())
+            if cause := self._cause(stats, wait, facts):
+                yield stats, cause, facts
 
-    def _cause(self, stats: TaskStats, wait: Wait, children: Row) -> str | None:
+    def _cause(self, stats: TaskStats, wait: Wait, facts: TaskFacts) -> str | None:
         """Return a key of ADVISERS, or None if a setting, a service or the CPU holds the tasks."""
         if wait is CONNECTION:
             return "connections"
@@ -150,18 +147,18 @@ class Holds:
         is_at_given_concurrency = wait is SLOT and has_fixed_concurrency(self._node.settings)
         if is_at_given_concurrency or not (lacks_child or limit_cause in GROWING_LIMITS):
             return None
-        if stats.task.name in children["tasks"]:
-            return self._cause_in_children(stats.task.name, children, lacks_child=lacks_child)
+        if facts.in_children:
+            return self._cause_in_children(stats.task.name, facts, lacks_child=lacks_child)
         return None if lacks_child else "growth"
 
-    def _cause_in_children(self, name: str, children: Row, *, lacks_child: bool) -> str | None:
-        if self._computes(name, children):
+    def _cause_in_children(self, name: str, facts: TaskFacts, *, lacks_child: bool) -> str | None:
+        if self._computes(name, facts):
             return None
-        verdict = children["verdicts"][name]["cause"]
+        verdict = facts.cause
         if verdict in SKIPPED_BY_FLAG:
             return "examination"
-        fitting = children["fitting_children"]
-        if fitting is not None and children["busy"] >= fitting:
+        children = self._isolation.children()
+        if children.fitting is not None and children.busy >= children.fitting:
             return "memory"
         if verdict == Cause.SETTING and not lacks_child:
             return "growth"
@@ -169,39 +166,37 @@ class Holds:
         has_chosen_number = has_fixed_concurrency(settings) or settings.worker.children is not None
         return None if verdict == Cause.SETTING and has_chosen_number else "children"
 
-    def _computes(self, name: str, children: Row) -> bool:
+    def _computes(self, name: str, facts: TaskFacts) -> bool:
         """Return whether more runs at once would only share the same cores."""
-        if name in children["cpu_seconds"]:
-            return name in children["computing"]
+        if facts.cpu_seconds is not None:
+            return facts.computes
         running = [each.child for each in self._node.ledger.at(Stage.RUNNING) if each.name == name]  # none has ended
         computing = sum(child.is_computing() for child in running if child is not None)
         return 2 * computing > len(running)
 
-    def _describe(self, stats: TaskStats) -> dict[str, Any]:
+    def _describe(self, stats: TaskStats, cause: str, facts: TaskFacts, count: Count) -> Hold:
         settings = self._node.settings
         worker = settings.worker
         processes = worker.processes or 1
         server = stats.task.fixed_service
-        return {
-            "task": stats.task.name,
-            "queue": stats.queue,
-            "has_limit_store": self._node.vitals.has_limit_store,
-            "host": server and server.host,
-            "worker": settings.worker_name,
-            "processes": processes,
-            "baseline": baseline_of(settings).concurrency * processes,
-            "is_fixed": has_fixed_concurrency(settings),
-            "has_minimum": worker.min_concurrency is not None,
-            "has_children_limit": worker.children is not None,
-            "database_connections": worker.database_connections,
-            "memory_budget": worker.memory_budget or default_memory_budget(),
-        }
-
-
-def _placement(name: str, children: Row) -> Row:
-    verdict = children["verdicts"].get(name, {})
-    return {
-        "reason": verdict.get("reason"),
-        "shares_state": verdict.get("cause") == Cause.SHARES,
-        "examined_runs": children["examined_runs"].get(name, 0),
-    }
+        return Hold(
+            cause=cause,
+            running=count.running,
+            waiting=count.waiting,
+            queued=count.queued,
+            reason=facts.place_reason,
+            shares_state=facts.cause == Cause.SHARES,
+            examined_runs=facts.examined_runs,
+            task=stats.task.name,
+            queue=stats.queue,
+            has_limit_store=self._node.vitals.has_limit_store,
+            host=None if server is None else server.host,
+            worker=settings.worker_name,
+            processes=processes,
+            baseline=baseline_of(settings).concurrency * processes,
+            is_fixed=has_fixed_concurrency(settings),
+            has_minimum=worker.min_concurrency is not None,
+            has_children_limit=worker.children is not None,
+            database_connections=worker.database_connections,
+            memory_budget=worker.memory_budget or default_memory_budget(),
+        )

@@ -19,6 +19,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import asdict
 from importlib import metadata
 from typing import Annotated, Any
 
@@ -502,7 +503,7 @@ def services(node: Node) -> Any:
 @commands.command("inspect", internal=True)
 def deployment_facts(node: Node) -> Any:
     """Report the limits, drivers and tasks that ``greenworker doctor`` checks."""
-    return checkup.facts(node)
+    return asdict(checkup.facts(node))
 
 
 @commands.command("inspect", internal=True)

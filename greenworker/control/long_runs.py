@@ -9,8 +9,8 @@ from collections.abc import Mapping
 
 from greenworker.app.task import Task
 from greenworker.control.node import Node
-from greenworker.diagnosis.model import Row
-from greenworker.diagnosis.shutdown import describe_long_run
+from greenworker.diagnosis.stuck import describe_long_run
+from greenworker.diagnosis.vitals import LongRun
 from greenworker.execution.request import Stage
 
 logger = logging.getLogger(__name__)
@@ -21,9 +21,9 @@ class LongRuns:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._runs: dict[str, Row] = {}
+        self._runs: dict[str, LongRun] = {}
 
-    def check(self, finished: Mapping[str, float]) -> list[Row]:
+    def check(self, finished: Mapping[str, float]) -> list[LongRun]:
         """Check the running tasks, and the seconds of ``finished`` runs by name. Return the long runs so far."""
         node = self._node
         timeout = node.settings.worker.shutdown_timeout
@@ -31,12 +31,12 @@ class LongRuns:
         running = [(request.name, now - request.started_at) for request in node.ledger.at(Stage.RUNNING)]
         for name, seconds in (*finished.items(), *running):
             known = self._runs.get(name)
-            is_longest = seconds > (known["seconds"] if known else timeout)
+            is_longest = seconds > (known.seconds if known else timeout)
             if not (is_longest and name in node.app.tasks and node.app.tasks[name].acks_late):
                 continue
             if _saves_checkpoints(node.app.tasks[name]):  # a shutdown stops it at the next one, and loses nothing
                 continue
-            self._runs[name] = {"name": name, "seconds": seconds, "timeout": timeout}
+            self._runs[name] = LongRun(name, seconds, timeout)
             if known is None:
                 finding = describe_long_run(self._runs[name])
                 logger.warning("%s: %s", finding.text, finding.fix)

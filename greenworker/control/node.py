@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from kombu.clocks import LamportClock
 
@@ -13,6 +13,8 @@ from greenworker.app.app import App
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.events import EventDispatcher
 from greenworker.control.cluster import Cluster
+from greenworker.diagnosis.facts import TaskFacts
+from greenworker.diagnosis.vitals import StateFinding
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.request import Request
@@ -86,6 +88,26 @@ class ConsumerView(Protocol):
     def pause_queue(self, name: str) -> None: ...
 
     def resume_queue(self, name: str) -> None: ...
+
+
+class Children(NamedTuple):
+    """The child processes. ``waiting`` counts the tasks that wait for one, and ``fitting`` those that memory allows."""
+
+    pids: Sequence[int]
+    busy: int
+    waiting: int
+    fitting: int | None
+
+
+class IsolationView(Protocol):
+    """Where tasks run (see worker/isolation)."""
+
+    def children(self) -> Children: ...
+
+    def tasks(self) -> dict[str, TaskFacts]:
+        """Return the task names of which something is known: where each runs, and what has been found in it."""
+
+    def shared_state(self) -> list[StateFinding]: ...
 
 
 class Node(Protocol):

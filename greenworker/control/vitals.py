@@ -12,8 +12,9 @@ import re
 import threading
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
+from dataclasses import asdict
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -24,7 +25,7 @@ from greenworker.base.clock import Timer
 from greenworker.base.resources import cpu_count, resident_bytes
 from greenworker.control.holds import Holds
 from greenworker.control.long_runs import LongRuns
-from greenworker.control.node import Node
+from greenworker.control.node import IsolationView, Node
 from greenworker.diagnosis.memory import MemorySample, find_leak
 from greenworker.diagnosis.stuck import STUCK_AFTER
 from greenworker.errors import GreenworkerError
@@ -39,9 +40,11 @@ logger = logging.getLogger(__name__)
 INTERVAL = 15.0  # seconds
 MAX_POINTS = 120  # half an hour
 CPU_POINTS = 4  # over which the CPU share is averaged
+MIN_CPU_PERIOD = 15.0  # seconds; a shorter wait for a core is no shortage
 USUAL_POINTS = 40  # intervals with a success, for which a task's longest run is remembered
 SHORT_TREND, LONG_STEP = 22, 20  # points in which to find a fast leak; and one of how many is kept to find a slow one
 BUSY_RUNS = 1_000  # in an interval; a fast worker may have a backlog, and yet hold no task at a given moment
+MAIN_THREAD = "self"  # in /proc
 MAX_QUEUES, MAX_TASKS = 100, 500  # in a reply
 MAX_STACK_NAMES, MAX_STACKS = 10, 20  # names whose stacks are read, and stacks of each
 
@@ -55,11 +58,12 @@ _STANDARD_LIBRARY = f"{Path(heapq.__file__).parent}/"  # importing sysconfig wou
 _NOT_THE_PROJECT = (*_NOT_THE_TASK, "-packages/", _STANDARD_LIBRARY, "<frozen ")
 
 
-class Point(NamedTuple):
+class Sample(NamedTuple):
     """The state at a monotonic time: the CPU seconds and, by queue, the tasks started so far and those waiting."""
 
     time: float
     cpu: float
+    cpu_wait: float
     taken: Counter[str]
     backlog: Counter[str]
 
@@ -71,9 +75,7 @@ class Vitals:
         self._node = node
         self._timer = timer
         self._long_runs = LongRuns(node)
-        self._isolation: Callable[[], Mapping[str, Any]] | None = None
-        self._holds: Holds | None = None
-        self._points: deque[Point] = deque(maxlen=MAX_POINTS)
+        self._points: deque[Sample] = deque(maxlen=MAX_POINTS)
         self._recorded_at = time.time()  # of the last point, as of which the next three are
         self._ended: Counter[str] = Counter()  # by queue
         self._ended_at: dict[str, float] = {}  # by task name, like the next
@@ -82,11 +84,11 @@ class Vitals:
         self._count = 0  # of points
         self._is_counting = False  # a thread is asking the broker
 
-    def start(self, isolation: Callable[[], Mapping[str, Any]]) -> None:
-        """Start recording, until the timer stops. ``isolation`` is ``Isolation.info``."""
-        self._isolation = isolation
+    def start(self, isolation: IsolationView) -> None:
+        """Start recording, until the timer stops."""
+        self.isolation = isolation
         self._holds = Holds(self._node, self._timer, isolation, self._depths)
-        self._points.append(Point(time.monotonic(), time.process_time() + cpu_wait(), Counter(), Counter()))
+        self._points.append(_sample(Counter(), Counter()))
         self._timer.call_later(INTERVAL, self._record)
 
     def _record(self) -> None:
@@ -98,9 +100,8 @@ class Vitals:
         for name, seconds in longest.items():
             self._longest[name].append(seconds)
         backlog = Counter(request.delivery.queue for request in self._waiting())
-        self._points.append(
-            point := Point(time.monotonic(), time.process_time() + cpu_wait(), self._taken(self._ended), backlog)
-        )
+        point = _sample(self._taken(self._ended), backlog)
+        self._points.append(point)
         is_busy = backlog or node.pool.busy >= node.pool.size or (point.taken - before.taken).total() >= BUSY_RUNS
         if is_busy and not self._is_counting:
             self._is_counting = True
@@ -123,7 +124,7 @@ class Vitals:
     def _taken(self, ended: Counter[str]) -> Counter[str]:
         return ended + Counter(request.delivery.queue for request in self._node.ledger.at(Stage.RUNNING))
 
-    def _add_depths(self, point: Point) -> None:
+    def _add_depths(self, point: Sample) -> None:
         try:
             point.backlog.update(self._depths(self._queues()))
         finally:
@@ -140,15 +141,15 @@ class Vitals:
             return {}
 
     def _record_memory(self, runs: Mapping[str, int]) -> None:
-        assert self._isolation is not None
-        node, children, now = self._node, self._isolation(), time.monotonic()
+        node, now = self._node, time.monotonic()
         running = node.ledger.at(Stage.RUNNING)
         in_long_task = {each.child.pid for each in running if each.child and now - each.started_at > 4 * INTERVAL}
         sizes = [0]
-        for pid in set(children["children"]) - in_long_task:
+        for pid in set(self.isolation.children().pids) - in_long_task:
             with suppress(OSError):  # it has just exited
                 sizes.append(resident_bytes(pid))
-        theirs = {name: count for name, count in runs.items() if name in children["tasks"]}
+        in_children = self._in_children()
+        theirs = {name: count for name, count in runs.items() if name in in_children}
         ours = {name: count for name, count in runs.items() if name not in theirs}
         samples = {
             "worker": MemorySample(now, resident_bytes(), len(node.ledger), ours),
@@ -160,15 +161,12 @@ class Vitals:
                     self._memory[where, step].append(sample)
         self._count += 1
 
-    def report(self) -> dict[str, Any]:
-        """Return the vitals as JSON-compatible data. Times are in seconds.
+    def _in_children(self) -> set[str]:
+        return {name for name, task in self.isolation.tasks().items() if task.in_children}
 
-        ``queues`` has the history of each consumed queue, latest first: how long ago, the backlog then, and the tasks
-        that have started here since. ``cpu`` is the share of one CPU that the worker's own process has wanted lately,
-        and ``spare_cpus`` the number of CPUs beyond one for each worker process.
-        """
-        assert self._isolation is not None and self._holds is not None
-        node, now, children = self._node, time.monotonic(), self._isolation()
+    def report(self) -> dict[str, Any]:
+        """Return the vitals as JSON-compatible data, which ``diagnosis/vitals`` describes as NodeVitals."""
+        node, now = self._node, time.monotonic()
         points = list(self._points)[::-1]
         ended, ended_at, longest = self._read_history()
         points = points[self._is_counting :] or points  # its depths are still missing
@@ -180,19 +178,21 @@ class Vitals:
             ]
             for queue in self._queues()
         }
+        wanted_cpu = points[0].cpu + points[0].cpu_wait - earlier.cpu - earlier.cpu_wait
         return {
             "uptime": now - node.started_at,
             "slots": node.pool.size,
             "busy": node.pool.busy,
-            "waiting_for_child": children["waiting"],
-            "cpu": (points[0].cpu - earlier.cpu) / max(points[0].time - earlier.time, INTERVAL),
+            "waiting_for_child": self.isolation.children().waiting,
+            "cpu": wanted_cpu / max(points[0].time - earlier.time, INTERVAL),
+            "cpu_wait": (cpu_wait(MAIN_THREAD) - earlier.cpu_wait) / max(now - earlier.time, MIN_CPU_PERIOD),
             "spare_cpus": max(0, cpu_count() - (node.settings.worker.processes or 1)),
-            "long_runs": self._long_runs.check(longest),
+            "long_runs": [asdict(run) for run in self._long_runs.check(longest)],
             "queues": queues,
-            "tasks": self._tasks(ended_at, longest, children["tasks"]),
+            "tasks": self._tasks(ended_at, longest),
             "leaks": self._leaks(),
-            "shared_state": children["shared_state"][:MAX_TASKS],
-            "holds": self._holds.report(),
+            "shared_state": [asdict(each) for each in self.isolation.shared_state()[:MAX_TASKS]],
+            "holds": [asdict(hold) for hold in self._holds.report()],
             "swallowed": self._swallowed(now),
             "outages": self._outages(now),
             "failing_hosts": node.scheduler.statistics.policy.failing_hosts(now),
@@ -227,13 +227,12 @@ class Vitals:
         """Return the requests that are due but have not started."""
         return self._node.ledger.at(Stage.WAITING)
 
-    def _tasks(
-        self, ended_at: Mapping[str, float], longest: Mapping[str, float], in_children: Mapping[str, str]
-    ) -> dict[str, Any]:
+    def _tasks(self, ended_at: Mapping[str, float], longest: Mapping[str, float]) -> dict[str, Any]:
         """Describe each name. ``age`` is the median of its running tasks, and ``waited`` the longest of the others."""
         node, now = self._node, time.monotonic()
         running, waiting = _by_name(node.ledger.at(Stage.RUNNING)), _by_name(self._waiting())
         names = heapq.nlargest(MAX_TASKS, {*running, *waiting, *ended_at}, key=lambda name: len(running.get(name, ())))
+        in_children = self._in_children()
         tasks = {}
         for rank, name in enumerate(names):
             runs, others = sorted(running[name], key=lambda request: request.started_at), waiting[name]
@@ -262,9 +261,16 @@ class Vitals:
         limits = {"worker": worker.max_memory, "children": worker.max_memory_per_child or worker.max_tasks_per_child}
         for (where, step), samples in list(self._memory.items()):
             recent = list(samples)
-            if not limits[where] and (leak := find_leak(recent) or (step == 1 and find_leak(recent[-SHORT_TREND:]))):
-                leaks[where] = leak
+            leak = find_leak(recent)
+            if leak is None and step == 1:
+                leak = find_leak(recent[-SHORT_TREND:])
+            if leak is not None and not limits[where]:
+                leaks[where] = asdict(leak)
         return leaks
+
+
+def _sample(taken: Counter[str], backlog: Counter[str]) -> Sample:
+    return Sample(time.monotonic(), time.process_time(), cpu_wait(MAIN_THREAD), taken, backlog)
 
 
 def _by_name(requests: Sequence[Request]) -> defaultdict[str, list[Request]]:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import field
 
-from greenworker.diagnosis.model import Row
-from greenworker.protocol.costs import PARTS, REST
+from greenworker.base.records import record
+from greenworker.diagnosis.wire import read
+from greenworker.protocol.costs import PARTS, REST, CostsByName, describe_tasks, sum_by_name
 
 MIN_RUNS = 5  # a first run also imports and connects
 BUSY_RUNS = 10
@@ -31,52 +33,83 @@ ADVICE = {
 }
 
 
-def explain(task: Row, green_tasks: Sequence[Row]) -> str | None:
-    """Return a sentence or two about one of the rows of ``describe_tasks``, or None if no part stands out."""
-    is_measured = any(task["parts"][part] is not None for part in PARTS)
-    if not is_measured or task["runs"] < MIN_RUNS or task["seconds"] < task["runs"] * MIN_RUN_TIME:
+@record
+class CostSummary:
+    """Where the ``seconds`` of a task name's finished runs have gone: see ``protocol/costs``."""
+
+    name: str = ""
+    seconds: float = 0.0
+    runs: int = 0
+    failed: int = 0
+    retried: int = 0
+    run_p50: float | None = None
+    run_p95: float | None = None
+    wait_p50: float | None = None
+    wait_p95: float | None = None
+    stamped: int = 0
+    parts: Mapping[str, float | None] = field(default_factory=dict)  # None if a part is not measured
+    queries: int | None = None
+    hosts: Mapping[str, float] = field(default_factory=dict)  # the slowest first
+
+    def part(self, name: str) -> float:
+        return self.parts.get(name) or 0.0
+
+    @property
+    def unhindered_seconds(self) -> float:
+        """The time that its runs would have taken with a core and the event loop to themselves."""
+        return self.seconds - self.part("loop") - self.part("core")
+
+    @property
+    def computes(self) -> bool:
+        return self.runs >= MIN_RUNS and self.part("cpu") > self.unhindered_seconds / 2
+
+
+def summarize_costs(reports: Iterable[CostsByName]) -> list[CostSummary]:
+    """Add up the reports of several nodes. The task name that has taken the most time comes first."""
+    return [read(CostSummary, row) for row in describe_tasks(sum_by_name(reports))]
+
+
+def explain(task: CostSummary, green_tasks: Sequence[CostSummary]) -> str | None:
+    """Return a sentence or two about the largest part of a task's time, or None if no part stands out."""
+    if all(task.parts[part] is None for part in PARTS):
         return None
-    part, seconds = max(task["parts"].items(), key=lambda item: item[1] or 0.0)
-    if seconds < task["seconds"] * MIN_SHARE:
+    if task.runs < MIN_RUNS or task.seconds < task.runs * MIN_RUN_TIME:
         return None
-    if part == REST and task["parts"]["calls"] is None:
+    part = max(task.parts, key=task.part)
+    seconds = task.part(part)
+    if seconds < task.seconds * MIN_SHARE:
+        return None
+    if part == REST and task.parts["calls"] is None:
         return None  # the rest may well be calls
-    heaviest = max([task, *green_tasks], key=lambda each: each["parts"]["cpu"] or 0.0)
-    host, host_seconds = next(iter(task["hosts"].items()), ("", 0.0))
-    is_failing = part == "calls" and task["failed"] + task["retried"] > task["runs"] / 2
+    host, host_seconds = next(iter(task.hosts.items()), ("", 0.0))
+    is_failing = part == "calls" and task.failed + task.retried > task.runs / 2
     return ADVICE["failing" if is_failing else part].format(
-        share=f"{100 * min(1.0, seconds / task['seconds']):.0f} % of its time",
-        heaviest=heaviest["name"],
+        share=f"{100 * min(1.0, seconds / task.seconds):.0f} % of its time",
+        heaviest=max([task, *green_tasks], key=lambda each: each.part("cpu")).name,
         whom=f", mostly to {host}" if host_seconds > seconds / 2 else "",
-        queries=_describe_queries(task) if part == "database" else "",
+        queries=_describe_queries(task),
     )
 
 
-def computes(task: Row) -> bool:
-    """Return whether a task would mostly compute if it had a core and the event loop to itself."""
-    cpu, loop, core = (task["parts"][part] or 0.0 for part in ("cpu", "loop", "core"))
-    return bool(task["runs"] >= MIN_RUNS and cpu > (task["seconds"] - loop - core) / 2)
-
-
-def runs_per_core(task: Row, typical: Sequence[float] | None) -> int | None:
+def runs_per_core(task: CostSummary, typical_run: Sequence[float] | None) -> int | None:
     """Return how many runs at once would fill a core, or None unless the name is busy and mostly waits.
 
-    ``typical`` is the CPU time and the wait of a warm run in a child. The totals also have imports and examinations.
+    ``typical_run`` is the CPU time and the wait of a warm run in a child. The mean also has imports and examinations.
     But after a deploy, a green name's only runs in a child are examined, and so slow. The lower CPU time counts.
     """
-    if task["runs"] < BUSY_RUNS:
+    if task.runs < BUSY_RUNS or task.seconds < task.runs * MIN_RUN_TIME:
         return None
-    total_cpu, loop, core = (task["parts"][part] or 0.0 for part in ("cpu", "loop", "core"))
-    cpu, waited = typical or (total_cpu, task["seconds"] - total_cpu - loop - core)
-    if typical and total_cpu:
-        cpu = min(cpu, total_cpu / task["runs"])
+    mean_cpu = task.part("cpu") / task.runs
+    cpu, waited = typical_run or (mean_cpu, task.unhindered_seconds / task.runs - mean_cpu)
+    if mean_cpu:  # it is 0 without the time breakdown
+        cpu = min(cpu, mean_cpu)
     return round(1 + waited / cpu) if 0 < cpu < waited else None
 
 
-def _describe_queries(task: Row) -> str:
-    count = task["queries"] / task["runs"]
-    each = task["parts"]["database"] / max(1, task["queries"])
-    text = f"{count:,.1f} queries a run, of {each * 1000:,.1f} ms each."
+def _describe_queries(task: CostSummary) -> str:
+    queries = task.queries or 0
+    each = task.part("database") / max(1, queries)
+    text = f"{queries / task.runs:,.1f} queries a run, of {each * 1000:,.1f} ms each."
     if each >= SLOW_QUERY:
         return f"{text} Look for missing indexes, locks and a busy server."
-    return f"{text} Fewer, larger queries would help." if count >= MANY_QUERIES else text
+    return f"{text} Fewer, larger queries would help." if queries / task.runs >= MANY_QUERIES else text

@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from greenworker.base.units import MIB
-from greenworker.diagnosis.model import WARNING, Deployment, Finding, Row, section_for
+from greenworker.diagnosis.model import WARNING, Deployment, Finding, section_for
+from greenworker.diagnosis.vitals import Hold
 from greenworker.settings.baseline import MAX_PREFORK_CONCURRENCY
 
 HELD = "held"  # a kind of finding
@@ -31,57 +32,57 @@ class Advice(NamedTuple):
 
 def check_holds(found: Deployment) -> Iterator[Finding]:
     by_cause = defaultdict(list)
-    for node in found.vitals.values():
-        for hold in node.get("holds", ()):  # 0.9.0 has none
-            if hold["cause"] in ADVISERS:  # a newer worker may have others
-                by_cause[hold["task"], hold["cause"]].append(hold)
+    for node in found.unstarved.values():
+        for hold in node.holds:
+            if hold.cause in ADVISERS:  # a newer worker may have others
+                by_cause[hold.task, hold.cause].append(hold)
     yield from map(describe_hold, by_cause.values())
 
 
-def describe_hold(holds: Sequence[Row]) -> Finding:
+def describe_hold(holds: Sequence[Hold]) -> Finding:
     """Return the finding for the nodes that hold one task name for one cause."""
-    hold = max(holds, key=lambda each: each["waiting"] + each["queued"])  # their sum would count messages twice
-    task = hold["task"]
-    running = sum(each["running"] for each in holds)
-    count = f"{sum(each['waiting'] for each in holds):,} task(s) of {task} wait"
-    if any(each["queued"] for each in holds):  # those may have other names
-        count = f"{hold['waiting'] + hold['queued']:,} task(s) wait in the queue {hold['queue']}"
-    advice = ADVISERS[hold["cause"]](hold)
+    hold = max(holds, key=lambda each: each.waiting + each.queued)  # their sum would count messages twice
+    task = hold.task
+    running = sum(each.running for each in holds)
+    count = f"{sum(each.waiting for each in holds):,} task(s) of {task} wait"
+    if any(each.queued for each in holds):  # those may have other names
+        count = f"{hold.waiting + hold.queued:,} task(s) wait in the queue {hold.queue}"
+    advice = ADVISERS[hold.cause](hold)
     text = f"{count}, and only {running:,} run(s) of {task} are in progress, because {advice.why}"
     return Finding(WARNING, HELD, text, f"{advice.lift}\nThe risk: {advice.risk}", HELD, task)
 
 
-def _examination(hold: Row) -> Advice:
+def _examination(hold: Hold) -> Advice:
     calls = _calls(hold)
     restart = "restart the worker with:\n--thread-safe"
-    if not hold["is_fixed"] and hold["baseline"] < calls:
+    if not hold.is_fixed and hold.baseline < calls:
         restart = f"{_restart_with(calls)}\n--thread-safe {_concurrency_flag(hold, calls)}"
     return Advice(
         "the worker keeps a task in child processes until it has checked that its runs share no data "
-        f"({hold['examined_runs']} runs checked; it takes five, or two long ones)",
+        f"({hold.examined_runs} runs checked; it takes five, or two long ones)",
         f"wait for that check. Or, if your tasks are thread-safe, {restart}",
         "a task that keeps a run's data in a global mixes up its runs until the worker notices, which can take several "
         "backlogs. The flags apply to all of the worker's tasks, also to those that send mail",
     )
 
 
-def _children(hold: Row) -> Advice:
-    running = max(1, hold["running"]) * hold["processes"]
+def _children(hold: Hold) -> Advice:
+    running = max(1, hold.running) * hold.processes
     children = CHILDREN_FACTOR * running
-    if hold["is_fixed"]:
-        children = min(children, hold["baseline"])
+    if hold.is_fixed:
+        children = min(children, hold.baseline)
     flag = _minimum_flag(hold, children)
-    if hold["is_fixed"] or hold["has_children_limit"] or children > MAX_PREFORK_CONCURRENCY:
+    if hold.is_fixed or hold.has_children_limit or children > MAX_PREFORK_CONCURRENCY:
         flag = f"--children {children}"
     lift = f"if your service takes {children} calls at once, allow more child processes with:\n{flag}"
-    if hold["shares_state"]:
+    if hold.shares_state:
         lift += "\nTo let the task run in green threads instead, remove the shared state that greenworker doctor names."
     return Advice(
-        f"each needs a child process ({hold['reason']})", lift, "each child takes as much memory as one of Celery's"
+        f"each needs a child process ({hold.reason})", lift, "each child takes as much memory as one of Celery's"
     )
 
 
-def _growth(hold: Row) -> Advice:
+def _growth(hold: Hold) -> Advice:
     calls = _calls(hold)
     return Advice(
         "the worker does not know how many your service takes, and allows one more for each run that succeeds",
@@ -91,33 +92,32 @@ def _growth(hold: Row) -> Advice:
     )
 
 
-def _logins(hold: Row) -> Advice:
-    logins = max(LOGINS[hold["cause"]], 2 * hold["running"] * hold["processes"])
-    lift = (
-        f"add this to the worker's INI file (-C), and restart it:\n[{_section('limit', hold)}]\nmax_running = {logins}"
-    )
+def _logins(hold: Hold) -> Advice:
+    logins = max(LOGINS[hold.cause], 2 * hold.running * hold.processes)
+    section = section_for("limit", hold.task)
+    lift = f"add this to the worker's INI file (-C), and restart it:\n[{section}]\nmax_running = {logins}"
     scope = "The limits of several task names add up"
-    if not hold["has_limit_store"]:  # which max_running needs
+    if not hold.has_limit_store:  # which max_running needs
         lift = f"restart the worker with:\n{_minimum_flag(hold, logins)}"
         scope = "The number also applies to other tasks, which may each take a child process"
     return Advice(
-        f"the worker does not test how many connections {hold['host']} accepts, which would lose work",
+        f"the worker does not test how many connections {hold.host} accepts, which would lose work",
         f"if that server accepts {logins} connections at once from each worker, {lift}",
         f"if it accepts fewer, the runs that it refuses fail, unless the task retries them. {scope}",
     )
 
 
-def _lock(hold: Row) -> Advice:
+def _lock(hold: Hold) -> Advice:
     return Advice(
         "they spend most of their time under one Redis lock, for which other runs would only wait",
         "shorten the work under the lock, or give each customer a lock of its own. To start more runs anyway, restart "
-        f"the worker with a fixed concurrency:\n-c {max(2, hold['baseline'])}",
+        f"the worker with a fixed concurrency:\n-c {max(2, hold.baseline)}",
         "runs that wait for the lock may give up, and -c then limits all of the worker's tasks",
     )
 
 
-def _connections(hold: Row) -> Advice:
-    connections = 2 * hold["database_connections"]
+def _connections(hold: Hold) -> Advice:
+    connections = 2 * hold.database_connections
     return Advice(
         "all the database connections that the worker allows itself are in use",
         f"if the database has room for {connections} connections of this worker, restart the worker with:\n"
@@ -127,8 +127,8 @@ def _connections(hold: Row) -> Advice:
     )
 
 
-def _memory(hold: Row) -> Advice:
-    budget = math.ceil(hold["memory_budget"] / MIB)
+def _memory(hold: Hold) -> Advice:
+    budget = math.ceil(hold.memory_budget / MIB)
     return Advice(
         f"more would not fit into the worker's memory budget of {budget:,} MiB",
         f"if the machine can spare {2 * budget:,} MiB, restart the worker with:\n"
@@ -137,30 +137,25 @@ def _memory(hold: Row) -> Advice:
     )
 
 
-def _calls(hold: Row) -> int:
-    doubled: int = 2 * hold["running"] * hold["processes"]
-    return min(MAX_CALLS, max(doubled, USUAL_CALLS))
+def _calls(hold: Hold) -> int:
+    return min(MAX_CALLS, max(USUAL_CALLS, 2 * hold.running * hold.processes))
 
 
 def _restart_with(calls: int) -> str:
     return f"restart the worker like this, with as many calls as your service takes at once in place of {calls}:"
 
 
-def _concurrency_flag(hold: Row, calls: int) -> str:
-    return _minimum_flag(hold, calls) if hold["has_minimum"] or hold["worker"] else f"-c {calls}"
+def _concurrency_flag(hold: Hold, calls: int) -> str:
+    return _minimum_flag(hold, calls) if hold.has_minimum or hold.worker else f"-c {calls}"
 
 
-def _minimum_flag(hold: Row, count: int) -> str:
-    if hold["worker"]:  # the flag would not say which named worker it is for
-        return f"min_concurrency = {count} in [worker {hold['worker']}]"
+def _minimum_flag(hold: Hold, count: int) -> str:
+    if hold.worker:  # the flag would not say which named worker it is for
+        return f"min_concurrency = {count} in [worker {hold.worker}]"
     return f"--min-concurrency {count}"
 
 
-def _section(kind: str, hold: Row) -> str:
-    return section_for(kind, hold["task"])
-
-
-ADVISERS: dict[str, Callable[[Row], Advice]] = {
+ADVISERS: dict[str, Callable[[Hold], Advice]] = {
     "examination": _examination,
     "children": _children,
     "growth": _growth,

@@ -5,8 +5,9 @@ Rule: a retry and a caught error count like a failure, because the project may d
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from greenworker.base.patterns import matching, pattern_for
 from greenworker.diagnosis.costs import BUSY_RUNS
@@ -15,19 +16,23 @@ from greenworker.diagnosis.model import (
     OK,
     ONE_BURST,
     WARNING,
+    Deployment,
     Finding,
-    Row,
     Sections,
     format_sections,
     listing,
     max_running,
     section_for,
 )
+from greenworker.diagnosis.refusals import MIN_FAILURES, check_refusals
+from greenworker.isolation.placement.verdicts import Cause
 
 NOTABLE_SHARE = 0.01  # of a name's runs; fewer bad ones appear only in the doctor's table
 MORE_OFTEN = 2  # times
 MIN_EXPECTED = 2  # the bad runs that the other side would have had at the same rate, for a comparison to count
 ONE_LOCK = "If each customer has a lock of its own, write max_running = 1 per argument NAME, which names the customer"
+RETRY_AT_LOCK = "if the task does not retry such runs, add retries or give the lock a longer timeout"
+LOCK_ERROR = re.compile(r"Lock(?![a-z])")  # as in LockError and LockTimeout, but not in AccountLocked
 CONDITIONS = {
     "all": "since the start",
     "above": "at raised concurrency",
@@ -38,46 +43,45 @@ CONDITIONS = {
 
 
 class Losses:
-    """The sum of one name's tallies (``scheduling/tally``) on all nodes."""
+    """The sum of one name's tallies (``scheduling/tally``) on all nodes. The counts are by the keys of CONDITIONS."""
 
-    def __init__(self, name: str, facts: Mapping[str, Row]) -> None:
+    def __init__(self, name: str, found: Deployment) -> None:
         self.name = name
-        self.runs: Counter[str] = Counter()
-        self.bad: Counter[str] = Counter()
+        nodes = [node for node in found.facts.values() if name in node.tasks and node.tasks[name].tally]
+        tasks = [node.tasks[name] for node in nodes]
+        tallies = [task.tally for task in tasks if task.tally]
+        self.runs = _total(tally.runs for tally in tallies)
+        self.bad = _total(tally.bad for tally in tallies)
+        self.errors = _total(tally.errors for tally in tallies)
         self.bursts: Counter[str] = Counter()  # on the node with the most, because one outage hits them all
-        self.errors: Counter[str] = Counter()
-        self.refused = 0
-        self.caught = self.for_customer = self.baseline = self.met_limit = 0
-        self.sign = ""
-        self.locks: set[str] = set()
-        self.is_mostly_locked = False
-        self.skips_at_lock = False
-        self.needs_process = False  # the worker has found the cause, and has barred it
-        for node in facts.values():
-            if tally := node["tasks"].get(name, {}).get("tally"):  # 0.8.0 has none
-                self.runs.update(tally["runs"])
-                self.bad.update(tally["bad"])
-                self.bursts |= Counter(tally.get("bursts", tally["bad"]))  # 0.9.0 does not count them
-                self.errors.update(tally["errors"])
-                self.refused += tally.get("refused", 0)
-                self.caught += tally["caught"]
-                self.for_customer += tally["for_customer"]
-                if met := node["tasks"][name].get("met_limit"):
-                    self.met_limit += met["limit"]
-                self.baseline += node["setup"]["baseline"]
-                self.locks.update(node["tasks"][name]["locks"])
-                self.is_mostly_locked |= node["tasks"][name]["is_mostly_locked"]
-                self.skips_at_lock |= node["tasks"][name].get("skips_at_lock", False)
-                self.needs_process |= node["tasks"][name].get("cause") == "needs_process"
-                self.sign = self.sign or tally["sign"]
+        for tally in tallies:
+            self.bursts |= Counter(tally.bad if tally.bursts is None else tally.bursts)
+        self.refused = sum(tally.refused for tally in tallies)
+        self.caught = sum(tally.caught for tally in tallies)
+        self.for_customer = sum(tally.for_customer for tally in tallies)
+        self.sign = next((tally.sign for tally in tallies if tally.sign), "")
+        self.baseline = sum(node.setup.baseline for node in nodes if node.setup)
+        self.met_limits = [task.met_limit for task in tasks if task.met_limit]
+        self.has_met_limit_everywhere = bool(tasks) and all(task.met_limit for task in tasks)
+        self.locks = {lock for task in tasks for lock in task.locks}
+        self.is_mostly_locked = any(task.is_mostly_locked for task in tasks)
+        self.skips_at_lock = any(task.skips_at_lock for task in tasks)
+        self.needs_process = any(task.cause == Cause.NEEDS_PROCESS for task in tasks)
+
+    @property
+    def met_limit(self) -> int:
+        """The runs at once above which the workers have seen refusals or slower runs, or 0."""
+        return sum(each.limit for each in self.met_limits)
 
     def share(self, condition: str) -> float:
+        """Return the share of the runs under a condition that have gone wrong."""
         return self.bad[condition] / max(1, self.runs[condition])
 
     def is_worse(self, condition: str, other: str) -> bool:
         return self.share(condition) > MORE_OFTEN * self.share(other)
 
     def is_clearly_worse(self, condition: str, other: str) -> bool:
+        """Like ``is_worse``, but the other side has had enough runs to show that it does better."""
         expected = self.share(condition) * self.runs[other]
         return self.is_worse(condition, other) and min(expected, self.bad[condition]) >= MIN_EXPECTED
 
@@ -98,7 +102,8 @@ class Losses:
     @property
     def gives_up_at_lock(self) -> bool:
         """Whether it fails with redis-py's LockError, or another library's LockTimeout or the like."""
-        return sum(count for kind, count in self.errors.items() if "Lock" in kind) > NOTABLE_SHARE * self.runs["all"]
+        failures = sum(count for kind, count in self.errors.items() if LOCK_ERROR.search(kind))
+        return failures > NOTABLE_SHARE * self.runs["all"]
 
     @property
     def lock(self) -> str | None:
@@ -114,73 +119,100 @@ class Losses:
         return f"{self.name} has failed, retried or caught an error in {counts} ({self.errors.most_common(1)[0][0]})"
 
 
-def check_losses(facts: Mapping[str, Row], limited: Collection[str]) -> Iterator[Finding]:
-    """``facts`` are the replies of ``control/checkup``. Other findings already advise the sections ``limited``."""
-    names = sorted({name for node in facts.values() for name in node["tasks"]})
-    locked = defaultdict(list)
-    for name in names:
-        task = Losses(name, facts)
-        in_children = {section_for("task", name): {"isolation": "process"}}
+def check_losses(found: Deployment) -> Iterator[Finding]:
+    limited = {section for finding in check_refusals(found) for section in finding.sections}
+    host_failures = (host for node in found.vitals.values() for host in node.failing_hosts.worst.values())
+    with_failing_hosts = {task for host in host_failures if host.calls >= MIN_FAILURES for task in host.tasks}
+    for task in _all_losses(found):
+        in_children = {section_for("task", task.name): {"isolation": "process"}}
+        has_other_cure = section_for("limit", task.name) in limited or (task.lock and task.gives_up_at_lock)
         if task.needs_process and task.bad["green"]:
             text = f"{task.describe('green', 'children')}. It now stays in child processes"
-            yield _finding(text, "to keep it there for good, set", in_children)
+            yield _with_sections(text, "to keep it there for good, set", in_children)
         elif task.sign:
             text = f'{task.describe("green")}. "{task.sign}" is a sign that its runs share a client'
-            yield _finding(text, "give each run its own client, or set", in_children)
-        elif section_for("limit", name) not in limited and not (task.lock and task.gives_up_at_lock):
+            yield _with_sections(text, "give each run its own client, or set", in_children)
+        elif not has_other_cure:
             yield from _compare(task)
-        if task.for_customer > NOTABLE_SHARE * task.runs["all"]:
-            text = f"{task.for_customer:,} of {task.runs['all']:,} runs of {name} got an error for one account or host"
+        if task.for_customer > NOTABLE_SHARE * task.runs["all"] and task.name not in with_failing_hosts:
+            runs = f"{task.for_customer:,} of {task.runs['all']:,} runs of {task.name}"
+            text = f"{runs} got an error for one account or host"
             yield Finding(WARNING, "losses", text, "look in the log for a revoked key or a customer's broken address")
-        is_meant_to_skip = task.skips_at_lock and not task.gives_up_at_lock
-        if task.lock and not is_meant_to_skip:
-            locked[task.lock].append(task)
-    for group in locked.values():
-        members = [task.name for task in group]
-        sections = _one_at_a_time(members, names)
-        if text := ". ".join(task.describe("all") for task in group if task.gives_up_at_lock):
-            fix = "run them one at a time, so that they never wait for the lock. Replace their [limit] sections with"
-            yield _finding(f"{text}. {ONE_LOCK}", fix, sections)
-        elif (runs := sum(task.runs["all"] for task in group)) >= BUSY_RUNS:
-            text = f"{runs:,} runs of {listing(members)} have worked under one Redis lock, so more at once would queue"
-            yield Finding(OK, "locks", f"{text}. {ONE_LOCK}", sections=sections)
+
+
+def _all_losses(found: Deployment) -> list[Losses]:
+    return [Losses(name, found) for name in sorted({name for name, task in found.task_facts() if task.tally})]
 
 
 def _compare(task: Losses) -> list[Finding]:
-    found = []
-    limit = {section_for("limit", task.name): max_running(task.baseline)}
-    if task.gives_up_at_lock:
-        fix = "if the task does not retry such runs, add retries or give the lock a longer timeout"
-        if task.bad["above"]:
-            return [_finding(task.describe("above", "within"), f"{fix}. Or run fewer at once", limit)]
-        return [Finding(WARNING, "losses", task.describe("all"), f"{fix}. Or run fewer at once, with max_running")]
-    if task.met_limit and task.has_failed_repeatedly and task.share("all") >= NOTABLE_SHARE:
-        met = {section_for("limit", task.name): max_running(task.met_limit)}
-        return [_finding(task.describe("all"), "set the limit that the worker has found, to stay below it", met)]
+    """Look for a condition under which more runs go wrong. Only such a comparison may write a limit."""
+    is_notable = task.share("all") >= NOTABLE_SHARE
+    if is_notable and task.met_limit and task.has_failed_repeatedly:
+        advice = "set the limit that the worker has found, to stay below it"
+        return [_with_sections(task.describe("all"), advice, _limit(task, task.met_limit))]
+    findings = list(_compare_places(task))
     if task.fails_under_load and not task.lock:
-        found.append(_finding(task.describe("above", "within"), "run fewer at once", limit))
-    may_be_the_place = not task.is_mostly_refused  # a service does not care where a task runs
-    if may_be_the_place and task.is_clearly_worse("green", "children"):
-        fix = (
-            f"unless an outage or the load explains that, set isolation = process in [{section_for('task', task.name)}]"
-        )
-        found.append(Finding(WARNING, "losses", task.describe("green", "children"), fix))
-    if may_be_the_place and task.is_clearly_worse("children", "green"):
+        advice = f"{RETRY_AT_LOCK}. Or run fewer at once" if task.gives_up_at_lock else "run fewer at once"
+        findings.insert(0, _with_sections(task.describe("above", "within"), advice, _limit(task, task.baseline)))
+    if is_notable and not findings:
+        findings.append(_without_evidence(task))
+    return findings
+
+
+def _compare_places(task: Losses) -> Iterator[Finding]:
+    if task.is_mostly_refused or task.gives_up_at_lock:  # neither a service nor a lock cares where a task runs
+        return
+    if task.is_clearly_worse("green", "children"):
+        section = section_for("task", task.name)
+        fix = f"unless an outage or the load explains that, set isolation = process in [{section}]"
+        yield Finding(WARNING, "losses", task.describe("green", "children"), fix)
+    if task.is_clearly_worse("children", "green"):
         fix = "unless an outage explains that, look for a cache or connection that only the worker's own process has"
-        found.append(Finding(WARNING, "losses", task.describe("children", "green"), fix))
-    if found or task.share("all") < NOTABLE_SHARE:
-        return found
-    if task.is_worse("above", "within") and not task.lock:
-        fix = f"check whether their work was done. {ONE_BURST}"
-        if task.has_failed_repeatedly:
-            fix = "check whether their work was done. Too few runs were at the baseline to tell if the concurrency "
-            fix += f"is to blame. If no outage explains the errors, try:\n{format_sections(limit)}"
-        return [Finding(WARNING, "losses", task.describe("above", "within"), fix)]
-    return [Finding(WARNING, "losses", task.describe("all"), "fix the cause, and check whether their work was done")]
+        yield Finding(WARNING, "losses", task.describe("children", "green"), fix)
+
+
+def _without_evidence(task: Losses) -> Finding:
+    """Report bad runs whose cause no comparison has shown."""
+    if task.gives_up_at_lock:
+        fix = f"{RETRY_AT_LOCK}. Or run fewer at once, with max_running"
+        return Finding(WARNING, "losses", task.describe("all"), fix)
+    check = "check whether their work was done"
+    if task.lock or not task.is_worse("above", "within"):
+        return Finding(WARNING, "losses", task.describe("all"), f"fix the cause, and {check}")
+    fix = f"{check}. {ONE_BURST}"
+    if task.has_failed_repeatedly:
+        fix = (
+            f"{check}. Too few runs were at the baseline to tell if the concurrency is to blame. If no outage "
+            f"explains the errors, try:\n{format_sections(_limit(task, task.baseline))}"
+        )
+    return Finding(WARNING, "losses", task.describe("above", "within"), fix)
+
+
+def _limit(task: Losses, count: int) -> Sections:
+    return {section_for("limit", task.name): max_running(count)}
+
+
+def check_locks(found: Deployment) -> Iterator[Finding]:
+    """Find the names that were measured to spend most of their time under the same lock."""
+    by_lock = defaultdict(list)
+    for task in _all_losses(found):
+        is_meant_to_skip = task.skips_at_lock and not task.gives_up_at_lock
+        if task.lock and not is_meant_to_skip:
+            by_lock[task.lock].append(task)
+    for group in by_lock.values():
+        names = [task.name for task in group]
+        sections = _one_at_a_time(names, sorted({name for name, _ in found.task_facts()}))
+        runs = sum(task.runs["all"] for task in group)
+        if failures := [task.describe("all") for task in group if task.gives_up_at_lock]:
+            fix = "run them one at a time, so that they never wait for the lock. Replace their [limit] sections with"
+            yield _with_sections(". ".join([*failures, ONE_LOCK]), fix, sections)
+        elif runs >= BUSY_RUNS:
+            text = f"{runs:,} runs of {listing(names)} have worked under one Redis lock, so more at once would queue"
+            yield Finding(OK, "locks", f"{text}. {ONE_LOCK}", sections=sections)
 
 
 def _one_at_a_time(group: Sequence[str], names: Sequence[str]) -> Sections:
-    """The names share a limit if a pattern matches only them."""
+    """Give the group one shared limit if a pattern matches only its names, and otherwise a limit for each."""
     suffix = _common_prefix([name[::-1] for name in group])[::-1]
     pattern = f"{pattern_for(_common_prefix(group))}*{pattern_for(suffix)}"
     if matching(names, pattern) == group:
@@ -188,8 +220,12 @@ def _one_at_a_time(group: Sequence[str], names: Sequence[str]) -> Sections:
     return {section_for("limit", name): max_running(1) for name in group}
 
 
-def _finding(text: str, fix: str, sections: Sections) -> Finding:
+def _with_sections(text: str, fix: str, sections: Sections) -> Finding:
     return Finding(WARNING, "losses", text, f"{fix}:\n{format_sections(sections)}", sections=sections)
+
+
+def _total(counts: Iterable[Mapping[str, int]]) -> Counter[str]:
+    return sum(map(Counter, counts), Counter())
 
 
 def _common_prefix(names: Sequence[str]) -> str:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import field
-from typing import Any
 
 from greenworker.base.patterns import pattern_for
 from greenworker.base.records import record
 from greenworker.base.units import DAY, HOUR, MINUTE
+from greenworker.broker.health import ServerHealth, StrayQueue
+from greenworker.diagnosis.facts import ErrorGroup, NodeFacts, TaskFacts
+from greenworker.diagnosis.vitals import NodeVitals, Point, TaskVitals
+from greenworker.settings.secrets import mask_url
 
 OK, UNKNOWN, WARNING, PROBLEM = LEVELS = "ok", "unknown", "warning", "problem"
 MAX_NAMES = 3
@@ -16,16 +20,16 @@ MIN_BURSTS = 2  # of failures, before a limit is advised. One may have been an o
 ONE_BURST = "They came in one burst, as in an outage, which does not show whether fewer at once would help"
 RECENT = 10 * MINUTE  # for which a killed process, an eviction or a retry storm is reported
 
-Row = Mapping[str, Any]
-Sections = Mapping[str, Row]  # of an INI file: header -> key -> value
+Sections = Mapping[str, Mapping[str, object]]  # of an INI file: header -> key -> value
 
 
 @record
 class Finding:
-    """The result of one check. ``fix`` says what to do about a warning or a problem.
+    """What a rule has seen, with its evidence (``text``), and what to do about a warning or a problem (``fix``).
 
-    ``kind`` and ``subject`` (a task, queue or node) label it on the dashboard and in the metrics. ``action`` is a
-    button there: its name and its arguments. ``sections`` are the settings in ``fix`` that ``doctor --write`` takes.
+    ``check`` is its heading in the doctor's report. Only a finding with a ``kind`` appears on the dashboard and in the
+    metrics, where its ``subject`` (a task, queue or node) labels it. ``action`` is a button there: its name and its
+    arguments. ``sections`` are the settings in ``fix`` that ``doctor --write`` takes.
     """
 
     level: str
@@ -34,57 +38,140 @@ class Finding:
     fix: str = ""
     kind: str = ""
     subject: str = ""
-    action: Sequence[Any] = ()
+    action: Sequence[object] = ()
     sections: Sections = field(default_factory=dict)
 
 
 @record
+class Queue:
+    name: str = ""
+    depth: int = 0  # on the broker
+    consumers: int | None = None  # None if the broker does not tell
+    oldest_age: float = 0.0
+    dead: int = 0
+    paused: bool = False
+    history: Sequence[Point] = ()  # as the supervisor has recorded it, latest first
+
+
+@record
+class OpenBreaker:
+    """A circuit breaker that lets only ``limit`` tasks run at once."""
+
+    name: str = ""
+    key: str = ""
+    error: str = ""
+    limit: int = 1
+    waiting: int = 0
+
+
+@record
+class PausedTask:
+    pattern: str = ""
+    waiting: int = 0
+
+
+@record
+class RecentRuns:
+    """A task name's runs on one worker in the last minute."""
+
+    ended: int = 0
+    failed: int = 0
+    retried: int = 0
+
+
+@record
+class ScheduleEntry:
+    """A periodic task. Times are Unix times: see ``beat/report``."""
+
+    name: str = ""
+    task: str = ""
+    schedule: str = ""
+    listed: bool = False  # on the broker, by greenworker's beat
+    sent: float | None = None
+    next: float | None = None
+    due: float | None = None  # when greenworker's beat must send it
+    expected_since: float | None = None  # any beat, even Celery's, should have sent it since
+    seen: float | None = None  # when a worker last had it; ``schedule.timetable`` fills in this and the next
+    overdue: bool = False
+
+
+@record
+class Schedule:
+    time: float = 0.0  # that of the vitals too
+    has_leader: bool = False
+    entries: Sequence[ScheduleEntry] = ()
+    fault: str = ""  # why it could not be read
+
+
+@record
 class Deployment:
-    """What is known about a deployment at the Unix time ``time``.
+    """What is known about a deployment at the Unix time ``time``. Build it with ``wire.read``."""
 
-    * ``broker``: its ServerHealth, and ``evicted_at`` if it was seen to evict.
-    * ``queues``: each has ``name``, ``depth``, ``consumers``, ``oldest_age``, ``dead`` and ``paused``, and perhaps a
-      ``history`` of pairs of seconds ago and depth, latest first.
-    * ``nodes``: the queues of each known node. ``vitals``: the replies of those that have any (``control/vitals``).
-    * ``samples``: queue -> task -> messages in a sample. ``limited``: queue -> task -> messages that wait for a limit.
-    * ``rate_delays``: like ``limited``, the seconds that a rate per key needs for the longest backlog of one key.
-    * ``breakers`` and ``errors``: see BreakerReport and ``task_failures``. ``schedule``: see ``beat/report``.
-    * ``runs``: task -> how many have ``ended``, ``failed`` and ``retried`` on one worker in the last minute.
-    * ``paused_tasks`` and ``max_running``: see Survey. ``other_queues``: see ``find_other_queues``.
-    """
+    time: float = 0.0
+    broker: ServerHealth | None = None
+    evicted_at: float | None = None  # when the broker was last seen to evict keys
+    queues: Sequence[Queue] = ()
+    other_queues: Sequence[str] = ()  # they hold tasks, but neither the app nor a node knows them
+    nodes: Mapping[str, Sequence[str]] = field(default_factory=dict)  # the queues of each node, including Celery's
+    vitals: Mapping[str, NodeVitals] = field(default_factory=dict)  # of the nodes that report any
+    schedule: Schedule = field(default_factory=Schedule)
+    errors: Sequence[ErrorGroup] = ()
+    runs: Mapping[str, RecentRuns] = field(default_factory=dict)
+    breakers: Sequence[OpenBreaker] = ()
+    paused_tasks: Sequence[PausedTask] = ()
+    max_running: Mapping[str, int] = field(default_factory=dict)  # by task, as set by remote control
 
-    time: float
-    broker: Row = field(default_factory=dict)
-    queues: Sequence[Row] = ()
-    nodes: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    vitals: Mapping[str, Row] = field(default_factory=dict)
+    # By queue and then by task: the messages in a sample, those that wait for a limit, and the seconds that a rate per
+    # key needs for the longest backlog of one key
     samples: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     limited: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
-    breakers: Sequence[Row] = ()
-    errors: Sequence[Row] = ()
-    schedule: Row = field(default_factory=dict)
-    runs: Mapping[str, Row] = field(default_factory=dict)
-    paused_tasks: Sequence[Row] = ()
-    max_running: Mapping[str, int] = field(default_factory=dict)
     rate_delays: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
-    other_queues: Sequence[str] = ()
 
-    def task(self, name: str) -> Iterator[Row]:
-        """Yield what each node has reported about a task name."""
-        return (node["tasks"][name] for node in self.vitals.values() if name in node["tasks"])
+    # Only the doctor collects these.
+    facts: Mapping[str, NodeFacts] = field(default_factory=dict)
+    broker_url: str = ""
+    backend: ServerHealth | None = None  # if it is a Redis other than the broker
+    backend_url: str = ""
+    strays: Sequence[StrayQueue] = ()
+    clock_offsets: Mapping[str, float] = field(default_factory=dict)  # of the broker and of each node
+
+    def task_vitals(self, name: str) -> list[TaskVitals]:
+        """Return what each node has reported about a task name."""
+        return [node.tasks[name] for node in self.vitals.values() if name in node.tasks]
+
+    def task_facts(self) -> Iterator[tuple[str, TaskFacts]]:
+        """Yield each task name with its facts, once for each node that has it."""
+        for node in self.facts.values():
+            yield from node.tasks.items()
 
     def usual(self, name: str) -> float | None:
         """Return the seconds of a task's longest recent success on any node, or None if there was none."""
-        return max((task["usual"] for task in self.task(name) if task["usual"] is not None), default=None)
+        return max((task.usual for task in self.task_vitals(name) if task.usual is not None), default=None)
+
+    @property
+    def lacks_cpu(self) -> bool:
+        return any(node.is_starved for node in self.vitals.values())
+
+    @property
+    def unstarved(self) -> dict[str, NodeVitals]:
+        """The nodes whose timeouts and slow runs mean something. ``check_cpu`` reports the others."""
+        return {name: node for name, node in self.vitals.items() if not node.is_starved}
 
 
 def listing(names: Iterable[str]) -> str:
     """Join the first few names."""
     unique = sorted(set(names))
-    return ", ".join(unique[:MAX_NAMES]) + (f" and {len(unique) - MAX_NAMES} more" if unique[MAX_NAMES:] else "")
+    if len(unique) <= MAX_NAMES:
+        return ", ".join(unique)
+    return f"{', '.join(unique[:MAX_NAMES])} and {len(unique) - MAX_NAMES} more"
 
 
-def max_running(count: int) -> Row:
+def without_passwords(error: str) -> str:
+    """Mask the URLs in an error message. HTTP clients quote them whole, with the login and the query."""
+    return re.sub(r"\b[a-z][a-z0-9+]*://[^\s'\"]+", lambda url: mask_url(url[0]), error)
+
+
+def max_running(count: int) -> Mapping[str, object]:
     return {"max_running": max(1, count), "running_scope": "cluster"}
 
 

@@ -1,79 +1,127 @@
-"""The list of rules about a deployment, and those about the processes of one supervisor, which only it can see."""
+"""The list of all rules about a deployment. CONTRIBUTING.md says how to add one."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import asdict
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
 
-from greenworker.diagnosis.errors import check_breakers, check_failures, check_retries, check_room
-from greenworker.diagnosis.holds import check_holds
-from greenworker.diagnosis.memory import check_memory
-from greenworker.diagnosis.model import LEVELS, PROBLEM, RECENT, WARNING, Deployment, Finding, Row, span
-from greenworker.diagnosis.queues import check_queues
-from greenworker.diagnosis.refusals import check_failing_hosts, check_outages, check_refusals
-from greenworker.diagnosis.schedule import check_schedule
-from greenworker.diagnosis.shared_state import check_shared_state
-from greenworker.diagnosis.shutdown import check_shutdown
-from greenworker.diagnosis.stuck import check_stuck
-from greenworker.diagnosis.task_controls import check_task_controls
+from greenworker.diagnosis import (
+    backlogs,
+    errors,
+    holds,
+    losses,
+    memory,
+    queues,
+    refusals,
+    schedule,
+    servers,
+    stuck,
+    workers,
+)
+from greenworker.diagnosis.model import OK, Deployment, Finding
+
+
+def always(found: Deployment) -> bool:
+    return True
+
+
+def for_doctor(found: Deployment) -> bool:
+    return bool(found.broker_url)
+
+
+def for_dashboard(found: Deployment) -> bool:
+    return not for_doctor(found)
+
+
+def with_workers(found: Deployment) -> bool:
+    """The dashboard knows its own workers, even if remote control is off."""
+    return for_dashboard(found) or with_vitals(found)
+
+
+def with_vitals(found: Deployment) -> bool:
+    return bool(found.vitals)
+
+
+def with_facts(found: Deployment) -> bool:
+    return bool(found.facts)
+
+
+def with_schedule(found: Deployment) -> bool:
+    return bool(found.schedule.entries)
+
+
+def with_rabbitmq(found: Deployment) -> bool:
+    return with_facts(found) and found.broker is not None and found.broker.product == "RabbitMQ"
+
+
+class Rule(NamedTuple):
+    """If a rule ``applies``, but nothing is found under the heading ``check``, the doctor prints ``all_clear``."""
+
+    find: Callable[[Deployment], Iterable[Finding]]
+    applies: Callable[[Deployment], bool] = always
+    check: str = ""
+    all_clear: str = ""
+
 
 RULES = (
-    check_stuck,
-    check_holds,
-    check_queues,
-    check_breakers,
-    check_retries,
-    check_failures,
-    check_outages,
-    check_failing_hosts,
-    check_refusals,
-    check_schedule,
-    check_shutdown,
-    check_memory,
-    check_shared_state,
-    check_task_controls,
+    # The servers
+    Rule(servers.check_broker, for_doctor),
+    Rule(servers.check_broker_room),
+    Rule(servers.check_backend),
+    Rule(servers.check_clocks),
+    # What is happening now
+    Rule(stuck.check_cpu),
+    Rule(stuck.check_stuck, with_vitals, "stuck", "No hanging tasks keep others from starting"),
+    Rule(holds.check_holds, with_vitals, "held", "No worker holds back a backlog out of caution"),
+    Rule(queues.check_consumers, for_doctor),
+    Rule(queues.check_each_consumer, for_dashboard),
+    Rule(queues.check_queues),
+    Rule(backlogs.check_backlogs, with_workers, "backlog", "No consumed queue is falling behind"),
+    Rule(errors.check_breakers),
+    Rule(errors.check_retries, with_workers, "retries", "No task keeps retrying without success"),
+    Rule(errors.check_failures),
+    Rule(refusals.check_outages),
+    Rule(refusals.check_failing_hosts),
+    Rule(refusals.check_refusals),
+    Rule(schedule.check_schedule, with_schedule, "schedule", "No periodic task is overdue"),
+    Rule(schedule.check_fault, for_doctor),
+    Rule(stuck.check_long_runs),
+    Rule(memory.check_memory, with_vitals, "memory", "No worker's memory keeps growing"),
+    Rule(workers.check_shared_state),
+    Rule(workers.check_task_controls),
+    # The workers' settings, and how their tasks have done since the start
+    Rule(workers.check_files, with_facts, "files", "The open file limits suit the concurrency"),
+    Rule(workers.check_connections, with_facts, "connections", "No task has run out of connections lately"),
+    Rule(workers.check_drivers, with_facts, "drivers", "No driver that is known to block is loaded"),
+    Rule(workers.check_integrations, with_facts, "integrations", "No worker reports an active integration"),
+    Rule(workers.check_acks, with_facts, "acks", "All tasks are acknowledged after they have run"),
+    Rule(workers.check_blocking, with_facts, "blocking", "No task with isolation = green has blocked the others"),
+    Rule(
+        workers.check_isolation,
+        with_facts,
+        "isolation",
+        "No task with isolation = auto has proved unsuitable for green threads",
+    ),
+    Rule(
+        workers.check_time_limits,
+        with_rabbitmq,
+        "time limits",
+        "No time limit exceeds consumer_timeout (30m unless a queue sets it)",
+    ),
+    Rule(losses.check_losses),
+    Rule(losses.check_locks),
 )
-MAX_PENDING_RESULTS = 100
-MAX_FINDINGS = 500
 
 
 def check_deployment(found: Deployment) -> Iterator[Finding]:
-    """Apply all rules."""
-    yield from check_room("broker", found.broker, found.time)
+    """Apply the rules."""
     for rule in RULES:
-        yield from rule(found)
+        if rule.applies(found):
+            yield from rule.find(found)
 
 
-def worst_first(status: Row, found: Deployment) -> list[dict[str, Any]]:
-    """Return what the dashboard and the metrics show: the findings that have a ``kind``."""
-    labelled = [each for each in (*check_processes(status), *check_deployment(found)) if each.kind]
-    return [asdict(each) for each in sorted(labelled, key=lambda each: -LEVELS.index(each.level))[:MAX_FINDINGS]]
-
-
-def check_processes(status: Row) -> Iterator[Finding]:
-    """Check a supervisor's ``/status``."""
-    processes = status["processes"]
-    for each in processes:
-        name, by = each["name"], each["blocked_by"] or {}
-        if each["blocked_for"]:
-            text = f"{by.get('name') or 'Code outside any task'} has blocked {name} for {span(each['blocked_for'])}"
-            text += f", and {each['running'] - 1:,} other task(s) in it must wait" if each["running"] > 1 else ""
-            fix, action = ("give it isolation = process", ("stack", by["id"])) if by.get("id") else ("", ())
-            yield Finding(PROBLEM, "processes", text, fix, "blocked", name, action)
-        elif each["idle_because"] and (status["why"] or each["state"] == "ready"):  # not the others in a reload
-            yield Finding(PROBLEM, "processes", f"{name} is not consuming: {each['idle_because']}", "", "idle", name)
-        if each["last_end"].startswith("by ") and status["time"] - each["started_at"] < RECENT:  # by a signal
-            text = f"The previous process of {name} was killed {each['last_end']}"
-            yield Finding(WARNING, "processes", text, "", "killed", name)
-    if status["why"] and not any(each["blocked_for"] or each["idle_because"] for each in processes):
-        level = PROBLEM if status["state"] == "ready" else WARNING
-        yield Finding(level, "processes", f"No process is consuming: {status['why']}", "", "idle")
-    if status["queues_fault"] and not all(each["blocked_for"] for each in processes):
-        yield Finding(PROBLEM, "broker", f"Queue depths are unavailable: {status['queues_fault']}", "", "broker")
-    waiting = status["totals"]["results_waiting"]
-    if status["results_fault"]:
-        text = f"Results cannot be stored: {status['results_fault']}" + (f"; {waiting:,} wait" if waiting else "")
-        yield Finding(PROBLEM, "backend", text, "", "backend")
-    elif waiting > MAX_PENDING_RESULTS:
-        yield Finding(WARNING, "backend", f"{waiting:,} results are not stored yet", "", "backend")
+def all_clears(found: Deployment, findings: Iterable[Finding]) -> list[Finding]:
+    """Return a line for each rule that has looked at the workers, and has none of these ``findings``."""
+    reported = {each.check for each in findings}
+    silent = [rule for rule in RULES if rule.all_clear and rule.check not in reported]
+    return [Finding(OK, rule.check, rule.all_clear) for rule in silent if rule.applies(found)]

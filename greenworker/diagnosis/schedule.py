@@ -5,69 +5,94 @@ Celery's beat leaves no trace on the broker. So where greenworker's does not sen
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from greenworker.base.units import DAY, MINUTE
-from greenworker.diagnosis.model import UNKNOWN, WARNING, Deployment, Finding, listing, span
-from greenworker.diagnosis.queues import age_of
+from greenworker.diagnosis.backlogs import age_of
+from greenworker.diagnosis.model import UNKNOWN, WARNING, Deployment, Finding, ScheduleEntry, listing, span
 
 GRACE = MINUTE  # a takeover takes 20 s, and clocks may differ
-STALE_AFTER = (
-    7 * DAY
-)  # progress this far behind says nothing about the present: the project may use Celery's beat again
+STALE_AFTER = 7 * DAY  # older progress says nothing about the present: the project may use Celery's beat again
 START_BEAT = "run greenworker beat, or add -B to a worker"
 
 
-def timetable(found: Deployment) -> list[dict[str, Any]]:
+def timetable(found: Deployment) -> list[ScheduleEntry]:
     """Return the periodic tasks, with when a worker has last ``seen`` each, and whether it is ``overdue``."""
-    now = found.schedule.get("time", 0.0)  # that of the vitals too
-    watched_since = now - min((node["uptime"] for node in found.vitals.values()), default=0.0)
-    rows = []
-    for entry in found.schedule.get("entries", ()):
-        agos = [0.0 if task["running"] or task["waiting"] else task["ended_ago"] for task in found.task(entry["task"])]
-        seen = max((now - ago for ago in agos if ago is not None), default=None)
-        if found.schedule["has_leader"] and entry["listed"]:
-            overdue = entry["due"] is not None and now - entry["due"] > GRACE
-        else:
-            expected = entry["expected_since"]
-            overdue = expected is not None and max(watched_since, (seen or 0.0) + GRACE / 2) < expected
-        rows.append({**entry, "seen": seen, "overdue": overdue})
-    return rows
+    entries = [replace(entry, seen=_last_seen(found, entry.task)) for entry in found.schedule.entries]
+    return [replace(entry, overdue=_is_overdue(found, entry)) for entry in entries]
+
+
+def _last_seen(found: Deployment, name: str) -> float | None:
+    tasks = found.task_vitals(name)
+    if any(task.running or task.waiting for task in tasks):
+        return found.schedule.time
+    return max((found.schedule.time - task.ended_ago for task in tasks if task.ended_ago is not None), default=None)
+
+
+def _is_overdue(found: Deployment, entry: ScheduleEntry) -> bool:
+    now = found.schedule.time
+    if found.schedule.has_leader and entry.listed:
+        return entry.due is not None and now - entry.due > GRACE
+    if entry.expected_since is None:
+        return False
+    watched_since = now - min((node.uptime for node in found.vitals.values()), default=0.0)
+    has_run = entry.seen is not None and entry.seen + GRACE / 2 >= entry.expected_since
+    return watched_since < entry.expected_since and not has_run
+
+
+def check_fault(found: Deployment) -> Iterator[Finding]:
+    if found.schedule.fault:
+        yield Finding(UNKNOWN, "schedule", f"The periodic tasks were not checked: {found.schedule.fault}")
 
 
 def check_schedule(found: Deployment) -> Iterator[Finding]:
-    now = found.schedule.get("time", 0.0)
-    rows = timetable(found)
-    listed = [row for row in rows if row["listed"] and now - (row["due"] or now) < STALE_AFTER]
-    if found.schedule.get("has_leader"):
-        if late := [row for row in rows if row["listed"] and row["overdue"]]:
-            text = f"Overdue for {span(now - min(row['due'] for row in late))}, although beat runs: {_names(late)}"
-            yield Finding(
-                WARNING, "schedule", text, "see beat's log for what it cannot send", "overdue", late[0]["name"]
-            )
-        rows = [row for row in rows if not row["listed"]]
-    elif listed and not any(row["seen"] and row["due"] and row["seen"] > row["due"] + GRACE for row in listed):
-        yield Finding(WARNING, "schedule", f"Beat has stopped, so nothing sends {_names(rows)}", START_BEAT, "no_beat")
-        return
-    missed = [row for row in rows if row["overdue"]]
-    is_sent = any(row["seen"] and not row["overdue"] for row in rows)  # a node that ran the others may have left since
-    if missed and not is_sent and _sees_every_run(found):
+    entries = timetable(found)
+    if found.schedule.has_leader:
+        yield from _check_our_beat([entry for entry in entries if entry.listed], found.schedule.time)
+        yield from _check_other_beat(found, [entry for entry in entries if not entry.listed])
+    elif _has_our_beat_stopped(entries, found.schedule.time):
+        text = f"Beat has stopped, so nothing sends {_names(entries)}"
+        yield Finding(WARNING, "schedule", text, START_BEAT, "no_beat")
+    else:
+        yield from _check_other_beat(found, entries)
+
+
+def _check_our_beat(entries: Sequence[ScheduleEntry], now: float) -> Iterator[Finding]:
+    if late := [entry for entry in entries if entry.overdue]:
+        earliest = min(entry.due or now for entry in late)
+        text = f"Overdue for {span(now - earliest)}, although beat runs: {_names(late)}"
+        yield Finding(WARNING, "schedule", text, "see beat's log for what it cannot send", "overdue", late[0].name)
+
+
+def _has_our_beat_stopped(entries: Sequence[ScheduleEntry], now: float) -> bool:
+    """Return whether it has sent these tasks lately, and no other beat has taken over."""
+    ours = [entry for entry in entries if entry.listed and now - (entry.due or now) < STALE_AFTER]
+    is_taken_over = any(entry.seen > entry.due + GRACE for entry in ours if entry.seen and entry.due)
+    return bool(ours) and not is_taken_over
+
+
+def _check_other_beat(found: Deployment, entries: Sequence[ScheduleEntry]) -> Iterator[Finding]:
+    missed = [entry for entry in entries if entry.overdue]
+    # If one is on time, a beat runs, and a node that has left since may have had the others.
+    is_any_sent = any(entry.seen and not entry.overdue for entry in entries)
+    if missed and not is_any_sent and _sees_every_run(found):
         text = f"No beat sends these periodic tasks, which were due and have not run: {_names(missed)}"
         yield Finding(WARNING, "schedule", text, START_BEAT, "no_beat")
-    elif unseen := missed or ([] if is_sent else rows):
-        text = f"No greenworker beat sends these, and no worker remembers a recent run: {_names(unseen)}"
+    elif missed or (entries and not is_any_sent):
+        text = f"No greenworker beat sends these, and no worker remembers a recent run: {_names(missed or entries)}"
         yield Finding(UNKNOWN, "schedule", text, f"unless celery beat sends them, {START_BEAT}")
 
 
 def _sees_every_run(found: Deployment) -> bool:
     """Return whether a task that was sent would have reached a worker that reports it."""
-    return set(found.nodes) <= set(found.vitals) and all(
-        queue["consumers"] and not queue["paused"] and (age_of(found, queue) or 0.0) < GRACE / 2
-        for queue in found.queues
-        if queue["depth"]
-    )
+    if not found.nodes.keys() <= found.vitals.keys():
+        return False
+    filled = [queue for queue in found.queues if queue.depth]
+    if any(queue.paused or not queue.consumers for queue in filled):
+        return False
+    return all(age_of(found, queue) < GRACE / 2 for queue in filled)
 
 
-def _names(rows: list[dict[str, Any]]) -> str:
-    return listing(row["name"] if row["name"] == row["task"] else f"{row['name']} ({row['task']})" for row in rows)
+def _names(entries: Sequence[ScheduleEntry]) -> str:
+    return listing(each.name if each.name == each.task else f"{each.name} ({each.task})" for each in entries)

@@ -1,93 +1,137 @@
-"""Finds tasks that hang. That is a problem if they keep others from starting, and otherwise a warning."""
+"""Finds tasks that take too long. A hang is a problem if it keeps other tasks from starting, and else a warning."""
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Mapping
+from typing import NamedTuple
 
 from greenworker.base.patterns import pattern_for
 from greenworker.base.units import MINUTE
-from greenworker.diagnosis.model import PROBLEM, UNKNOWN, WARNING, Deployment, Finding, Row, span
+from greenworker.diagnosis.model import PROBLEM, UNKNOWN, WARNING, Deployment, Finding, span
+from greenworker.diagnosis.vitals import LongRun, NodeVitals, Run, TaskVitals
 
 STUCK_AFTER = MINUTE
 FIRST_RUN_LIMIT = 5 * MINUTE  # until then, a task that has never succeeded may simply be a long one
 USUAL_FACTOR = 2  # times a task's longest recent success
 HANGING_FACTOR = 10  # the same, for a single run that keeps nothing from starting
 MIN_WAIT = 5.0  # seconds; any task waits for a moment
+LIMITS = {"limit", "memory", "pool", "database"}  # what a task can wait for that only a finished run frees
+MORE_CPU = "raise the CPU limit, or move other programs off this machine. More tasks at once cannot help"
+
+
+class Shortage(NamedTuple):
+    """Something of which a node has none free, the ``tasks`` that share it, and how many wait on the broker."""
+
+    text: str
+    tasks: Mapping[str, TaskVitals]
+    queued: int = 0
+
+
+def check_cpu(found: Deployment) -> Iterator[Finding]:
+    for name, node in found.vitals.items():
+        if node.is_starved:
+            text = (
+                f"{name} lacks CPU time: it has waited for a core for {node.cpu_wait:.0%} of the last minute. Its "
+                "tasks are therefore slow, and their calls may time out"
+            )
+            yield Finding(WARNING, "cpu", text, MORE_CPU, "starved", name)
 
 
 def check_stuck(found: Deployment) -> Iterator[Finding]:
-    """Check each node's slots, then its children, and then each name that is at a limit. Report the first.
-
-    Then check the oldest run of each other name.
-    """
-    for name, node in found.vitals.items():
-        findings = (_check(found, name, *exhausted) for exhausted in _exhausted(found, node))
+    """Report each node's first shortage that hanging tasks cause, and then the oldest run of each other task name."""
+    for node_name, node in found.unstarved.items():
+        findings = (_check_shortage(found, node_name, shortage) for shortage in _shortages(found, node))
         stuck = next(filter(None, findings), None)
         if stuck is not None:
             yield stuck
-        for task_name, task in node["tasks"].items():
-            if stuck is None or stuck.subject != f"{task_name} on {name}":
-                yield from _check_oldest(found, name, task_name, task)
+        for name, task in node.tasks.items():
+            if stuck is None or stuck.subject != f"{name} on {node_name}":
+                yield from _check_oldest(node_name, name, task, found.usual(name))
 
 
-def _check_oldest(found: Deployment, node: str, name: str, task: Row) -> Iterator[Finding]:
-    run = {**task, **(task.get("oldest") or {})}  # older workers only describe the median run
-    usual = found.usual(name)
-    if level_of(run, usual) != PROBLEM or run["age"] < HANGING_FACTOR * (usual or 0.0):
+def _shortages(found: Deployment, node: NodeVitals) -> Iterator[Shortage]:
+    if node.is_full:
+        queued = sum(queue.depth for queue in found.queues if queue.name in node.queues)
+        yield Shortage(f"All {node.slots:,} slot(s) are busy", node.tasks, queued)
+    if node.waiting_for_child:
+        in_children = {name: task for name, task in node.tasks.items() if task.in_children}
+        yield Shortage("All child processes are busy", in_children)
+    for name, task in node.tasks.items():
+        limited = sum(by_task.get(name, 0) for by_task in found.limited.values())
+        if limited or task.held_by in LIMITS:
+            yield Shortage(f"{name} is at its limit", {name: task}, limited)
+
+
+def _check_shortage(found: Deployment, node: str, shortage: Shortage) -> Finding | None:
+    """Return a finding if tasks wait, none finishes, and most of the running ones are overdue."""
+    tasks = shortage.tasks
+    held = [task for task in tasks.values() if task.waited >= MIN_WAIT]
+    waiting = shortage.queued + sum(sum(task.waiting.values()) for task in held)
+    is_moving = any(task.ended_ago is not None and task.ended_ago < STUCK_AFTER for task in tasks.values())
+    if is_moving or not waiting:
+        return None
+    levels = {name: level_of(task, task.typical, found.usual(name)) for name, task in tasks.items() if task.running}
+    running = sum(task.running for task in tasks.values())
+    overdue = {name: tasks[name].running for name in levels if levels[name] == PROBLEM}
+    is_certain = sum(overdue.values()) > running / 2
+    if not is_certain:
+        overdue = {name: tasks[name].running for name in levels if levels[name] is not None}
+    if sum(overdue.values()) <= running / 2:
+        return None
+    name = max(overdue, key=lambda name: overdue[name])
+    task = tasks[name]
+    text = (
+        f"{shortage.text} on {node}, nothing finishes, and {waiting:,} task(s) wait. {task.running:,} run(s) of "
+        f"{name} have lasted {_describe(task.typical, found.usual(name))}"
+    )
+    command = f"greenworker control terminate_task {shlex.quote(pattern_for(name))}"
+    fix = f"add a timeout there, or a time_limit; to stop them now: {command}"
+    action = ("stack", task.id, node)
+    if is_certain:
+        return Finding(PROBLEM, "stuck", text, fix, "stuck", f"{name} on {node}", action)
+    return Finding(UNKNOWN, "stuck", text, f"if that is too long, {fix}", "busy", f"{name} on {node}", action)
+
+
+def _check_oldest(node: str, name: str, task: TaskVitals, usual: float | None) -> Iterator[Finding]:
+    run = task.oldest or task.typical  # older workers describe only the latter
+    if level_of(task, run, usual) != PROBLEM or run.age < HANGING_FACTOR * (usual or 0.0):
         return
-    text = f"The oldest of {run['running']:,} run(s) of {name} on {node} has lasted {_describe(run, usual)}"
-    fix = f"add a timeout there, or a time_limit; to stop it now: greenworker control terminate {run['id']}"
+    text = f"The oldest of {task.running:,} run(s) of {name} on {node} has lasted {_describe(run, usual)}"
+    fix = f"add a timeout there, or a time_limit; to stop it now: greenworker control terminate {task.id}"
     if usual is None:
         fix = f"if that is too long, {fix}"
-    yield Finding(WARNING, "stuck", text, fix, "hanging", f"{name} on {node}", ("stack", run["id"], node))
+    yield Finding(WARNING, "stuck", text, fix, "hanging", f"{name} on {node}", ("stack", task.id, node))
 
 
-def _describe(task: Row, usual: float | None) -> str:
+def level_of(task: TaskVitals, run: Run, usual: float | None) -> str | None:
+    """Return PROBLEM if a run is overdue, UNKNOWN if it may be, and otherwise None."""
+    if usual is not None:
+        return PROBLEM if run.age >= max(STUCK_AFTER, USUAL_FACTOR * usual) else None
+    if run.age < STUCK_AFTER:
+        return None
+    may_be_long = run.age < max(FIRST_RUN_LIMIT, task.time_limit) or run.waits_for == "cpu"
+    return UNKNOWN if may_be_long else PROBLEM
+
+
+def _describe(run: Run, usual: float | None) -> str:
     """Say how long a task has run, how long it normally takes, and where it is."""
     normally = "none has succeeded yet" if usual is None else f"normally up to {span(usual)}"
-    location = f", at {task['line']}" if task["line"] else ""
-    return f"{span(task['age'])} ({normally}){location}"
+    location = f", at {run.line}" if run.line else ""
+    return f"{span(run.age)} ({normally}){location}"
 
 
-def _exhausted(found: Deployment, node: Row) -> Iterator[tuple[str, Mapping[str, Row], int]]:
-    """Yield each thing of which a node has none free, the tasks that share it, and how many wait on the broker."""
-    tasks = node["tasks"]
-    if node["busy"] >= node["slots"]:
-        queued = sum(queue["depth"] or 0 for queue in found.queues if queue["name"] in node["queues"])
-        yield f"All {node['slots']:,} slot(s) are busy", tasks, queued
-    if node["waiting_for_child"]:
-        yield "All child processes are busy", {name: task for name, task in tasks.items() if task["in_children"]}, 0
-    for name, task in tasks.items():
-        limited = sum(each.get(name, 0) for each in found.limited.values())
-        if limited or task["held_by"] in {"limit", "memory", "pool", "database"}:
-            yield f"{name} is at its limit", {name: task}, limited
+def check_long_runs(found: Deployment) -> Iterator[Finding]:
+    """Find late-acked tasks that run for longer than a shutdown waits."""
+    runs = [run for node in found.vitals.values() for run in node.long_runs]
+    longest = {run.name: run for run in sorted(runs, key=lambda run: run.seconds)}
+    return map(describe_long_run, longest.values())
 
 
-def _check(found: Deployment, node: str, state: str, tasks: Mapping[str, Row], queued: int) -> Finding | None:
-    waiting = queued + sum(sum(task["waiting"].values()) for task in tasks.values() if task["waited"] >= MIN_WAIT)
-    if not waiting or any(task["ended_ago"] is not None and task["ended_ago"] < STUCK_AFTER for task in tasks.values()):
-        return None
-    levels = {name: level_of(task, found.usual(name)) for name, task in tasks.items() if task["running"]}
-    for level, counted in (PROBLEM, {PROBLEM}), (UNKNOWN, {PROBLEM, UNKNOWN}):
-        overdue = {name: tasks[name]["running"] for name in levels if levels[name] in counted}
-        if 2 * sum(overdue.values()) > sum(task["running"] for task in tasks.values()):
-            name = max(overdue, key=overdue.__getitem__)
-            task, usual = tasks[name], found.usual(name)
-            text = (
-                f"{state} on {node}, nothing finishes, and {waiting:,} task(s) wait. {task['running']:,} run(s) of "
-                f"{name} have lasted {_describe(task, usual)}"
-            )
-            quoted = shlex.quote(pattern_for(name))
-            fix = f"add a timeout there, or a time_limit; to stop them now: greenworker control terminate_task {quoted}"
-            kind, fix = ("stuck", fix) if level == PROBLEM else ("busy", f"if that is too long, {fix}")
-            return Finding(level, "stuck", text, fix, kind, f"{name} on {node}", ("stack", task["id"], node))
-    return None
-
-
-def level_of(task: Row, usual: float | None) -> str | None:
-    """Return PROBLEM if a name's running tasks are overdue, UNKNOWN if they may be, and otherwise None."""
-    if task["age"] < max(STUCK_AFTER, USUAL_FACTOR * (usual or 0.0)):
-        return None
-    may_be_long = task["age"] < max(FIRST_RUN_LIMIT, task["time_limit"] or 0.0) or task["waits_for"] == "cpu"
-    return UNKNOWN if usual is None and may_be_long else PROBLEM
+def describe_long_run(run: LongRun) -> Finding:
+    text = (
+        f"{run.name} has run for {span(run.seconds)}, but a shutdown waits only {span(run.timeout)} for "
+        "late-acked tasks, and then requeues them to start over"
+    )
+    fix = "raise [worker] shutdown_timeout above the longest task, and keep the service's stop timeout 30 s above that"
+    return Finding(WARNING, "shutdown", text, fix)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +17,10 @@ from greenworker.base.resources import cpu_count, cpu_limit, default_memory_budg
 from greenworker.base.shared_flag import SharedFlag
 from greenworker.base.shared_times import SharedTimes
 from greenworker.base.tree_memory import TreeMemory
+from greenworker.control.node import Children
 from greenworker.control.vitals import project_line
+from greenworker.diagnosis.facts import TaskFacts
+from greenworker.diagnosis.vitals import StateFinding
 from greenworker.errors import GreenworkerError
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Request, Stage
@@ -63,6 +66,13 @@ KEPT_CHILDREN = 1  # beside green tasks
 MIN_SPREAD_CPUS = 1.5  # with a smaller quota, children would mostly get the event loop throttled
 CONNECTION_SHARE = 0.75  # of [worker] database_connections that children may take by default
 UNSEEN = (Cause.NEW, Cause.BEGINS_GREEN, Cause.RUNS_OTHER_TASKS)  # not worth listing until the name has run
+# The maps by task name in ``inspect isolation --json``, and the field of TaskFacts that each has
+RELEASED_MAPS = {
+    "tasks": "reason",
+    "hangs": "hangs_at",
+    "typical_runs": "typical_run",
+    **{key: key for key in ("outlook", "cpu_seconds", "wait_seconds", "child_runs", "refreshes")},
+}
 
 
 class Isolation:
@@ -284,12 +294,6 @@ class Isolation:
         is_watched = worker.watch_shared_state or hazard.expression.startswith(("os.environ", WORKING_DIRECTORY))
         return not is_watched or is_cleared(hazard.expression, worker.shared_places)
 
-    def _describe(self, hazard: Hazard) -> dict[str, Any]:
-        """``is_isolated`` means that ``isolation = process`` was chosen for the task, and is not only the default."""
-        is_isolated = self.modes.get(hazard.task) == PROCESS and has_own_isolation(self._app, hazard.task)
-        row = {key: getattr(hazard, key) for key in ("task", "expression", "text", "is_firm", "needs_restart")}
-        return {**row, "fix": hazard.cure, "is_isolated": is_isolated}
-
     def _first_children(self) -> int:
         if self._is_like_prefork:
             return max(1, self._kept_children())
@@ -395,38 +399,103 @@ class Isolation:
         """Return the number of child processes."""
         return 0 if self._gate is None else self._gate.child_count()
 
-    def info(self) -> dict[str, Any]:
-        """Return the children, the verdicts and the findings, as JSON-compatible data."""
-        no_children = {"children": [], "busy": 0, "waiting": 0}
+    def children(self) -> Children:
+        """Return the child processes."""
+        if self._gate is None:
+            return Children([], 0, 0, None)
+        allowance = self._gate.placement.limits.allowance
+        gate = self._gate.info()
+        return Children(
+            gate["children"], gate["busy"], gate["waiting"], None if allowance is None else allowance.fitting
+        )
+
+    def shared_state(self) -> list[StateFinding]:
+        """Return the findings of the examination."""
         hazards = [] if self._shared_state is None else self._shared_state.hazards.all()
-        known = {name: each for name, each in self._profiles.items() if _is_worth_listing(each)}
-        reasons = {}
-        computing = []
-        if self._gate is not None:
-            candidates = self._gate.placement.candidates
-            reasons = {name: candidates.reason(each) for name, each in known.items()}
-            computing = [name for name, each in known.items() if not each.is_green and candidates.computes(each)]
-        in_children = {name: each.in_children for name, each in known.items() if not each.is_green}
-        examined = Counter({name: each.examination.passed for name, each in known.items()})
-        allowance = self._gate and self._gate.placement.limits.allowance
-        typical = {name: each.typical_run for name, each in known.items()}
-        return (no_children if self._gate is None else self._gate.info()) | {
+        return [
+            StateFinding(
+                task=each.task,
+                expression=each.expression,
+                text=each.text,
+                fix=each.cure,
+                is_firm=each.is_firm,
+                needs_restart=each.needs_restart,
+                is_isolated=self.modes.get(each.task) == PROCESS and has_own_isolation(self._app, each.task),
+            )
+            for each in hazards
+        ]
+
+    def tasks(self) -> dict[str, TaskFacts]:
+        """Return the task names of which something is known: where each runs, and what has been found in it."""
+        watched = Counter() if self.watch is None else self.watch.runs()
+        shares: dict[str, dict[str, bool]] = defaultdict(dict)
+        for each in self.shared_state():
+            shares[each.task][each.expression] = each.is_firm
+        refreshes = self._refreshes or {}
+        listed = {name: each for name, each in self._profiles.items() if _is_worth_listing(each)}
+        tasks = {}
+        for name in dict.fromkeys([*listed, *watched, *shares, *refreshes]):
+            facts = TaskFacts(watched_runs=watched[name], shares=shares[name], refreshes=refreshes.get(name))
+            tasks[name] = self._with_verdict(facts, listed[name]) if name in listed else facts
+        return tasks
+
+    def _with_verdict(self, facts: TaskFacts, profile: Profile) -> TaskFacts:
+        assert self._gate is not None
+        candidates = self._gate.placement.candidates
+        verdict = profile.verdict
+        typical = profile.typical_run
+        facts = replace(
+            facts,
+            place=verdict.place.value,
+            cause=verdict.cause.value,
+            place_reason=candidates.reason(profile),
+            retry_at=verdict.retry_at,
+            uses_gevent=verdict.cause is Cause.USES_GEVENT,
+            hangs_at=None if profile.hang is None else profile.hang.line,
+            watched_runs=0 if self.watch is None else (facts.watched_runs or 0) + profile.examination.passed,
+            typical_run=[typical.cpu, typical.waited] if typical.cpu else None,
+        )
+        if profile.is_green:
+            return facts
+        runs = profile.in_children
+        facts = replace(
+            facts,
+            in_children=True,
+            reason=facts.place_reason,
+            child_runs=runs.started,
+            examined_runs=profile.examination.progress,
+            computes=candidates.computes(profile),
+        )
+        if not runs.cpu:
+            return facts
+        outlook = candidates.outlook(profile).value if self.modes[profile.name] == PROCESS else None
+        return replace(facts, cpu_seconds=round(runs.cpu, 4), wait_seconds=round(runs.waited, 4), outlook=outlook)
+
+    def info(self) -> dict[str, Any]:
+        """Return the same as the methods above, in the released format of ``inspect isolation --json``."""
+        children = self.children()
+        tasks = self.tasks()
+        by_field = {
+            key: {name: getattr(task, field) for name, task in tasks.items() if getattr(task, field) is not None}
+            for key, field in RELEASED_MAPS.items()
+        }
+        placed = {name: task for name, task in tasks.items() if task.place is not None}
+        return {
+            **by_field,
             **self._child_numbers(),
-            "computing": computing,
-            "examined_runs": {name: each.examination.progress for name, each in known.items() if not each.is_green},
-            "verdicts": {name: each.verdict.describe() | {"reason": reasons[name]} for name, each in known.items()},
-            "outlook": self._outlook(),
-            "tasks": {name: reasons[name] for name in in_children},
-            "cpu_seconds": {name: round(runs.cpu, 4) for name, runs in in_children.items() if runs.cpu},
-            "wait_seconds": {name: round(runs.waited, 4) for name, runs in in_children.items() if runs.cpu},
-            "typical_runs": {name: [run.cpu, run.waited] for name, run in typical.items() if run.cpu},
-            "fitting_children": allowance and allowance.fitting,
-            "refreshes": self._refreshes or {},
-            "child_runs": {name: runs.started for name, runs in in_children.items()},
-            "hangs": {name: each.hang.line for name, each in known.items() if each.hang is not None},
-            "use_gevent": [name for name, each in known.items() if each.verdict.cause is Cause.USES_GEVENT],
-            "shared_state": [self._describe(hazard) for hazard in hazards],
-            "watched_runs": {} if self.watch is None else dict(self.watch.runs() + examined),
+            "children": children.pids,
+            "busy": children.busy,
+            "waiting": children.waiting,
+            "fitting_children": children.fitting,
+            "computing": [name for name, task in tasks.items() if task.computes],
+            "use_gevent": [name for name, task in tasks.items() if task.uses_gevent],
+            "examined_runs": {name: task.examined_runs for name, task in tasks.items() if task.in_children},
+            "watched_runs": {name: task.watched_runs for name, task in tasks.items() if task.watched_runs},
+            "verdicts": {
+                name: self._profiles[name].verdict.describe() | {"reason": task.place_reason}
+                for name, task in placed.items()
+            },
+            "shared_state": [asdict(each) for each in self.shared_state()],
         }
 
     def _child_numbers(self) -> dict[str, int]:
@@ -442,13 +511,6 @@ class Isolation:
             "max_children": min(total, limits.baseline + self._gate.extra_children),
             "usual_children": min(total, limits.baseline),
         }
-
-    def _outlook(self) -> dict[str, str]:
-        if self._gate is None:
-            return {}
-        candidates = self._gate.placement.candidates
-        measured = [each for each in self._profiles.values() if each.in_children.cpu]
-        return {each.name: candidates.outlook(each).value for each in measured if self.modes[each.name] == PROCESS}
 
     def check_children(self) -> None:
         """Raise GreenworkerError if all tasks run in children, and none can start."""

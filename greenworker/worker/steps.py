@@ -245,7 +245,7 @@ class ConsumerBootStep(Step[WorkController]):
         if parent.handover.is_standby:
             parent.isolation.check_children()
         parent.prepare_for_green_tasks()
-        self.consumer.node.vitals.start(parent.isolation.info)
+        self.consumer.node.vitals.start(parent.isolation)
 
     def close(self, parent: WorkController) -> None:
         self.consumer.close()

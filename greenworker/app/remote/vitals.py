@@ -8,11 +8,11 @@ from typing import Any
 
 from greenworker.app.remote.control import Control
 from greenworker.app.remote.survey import Survey, ask_some, impatient_driver
-from greenworker.diagnosis.queues import MIN_BACKLOG
 from greenworker.settings.model import Settings
 
 MAX_SAMPLED_QUEUES = 5
 SAMPLE_SIZE = 50
+MIN_BACKLOG = 2 * SAMPLE_SIZE  # shorter queues are not sampled
 
 
 def collect_vitals(control: Control, settings: Settings, found: Survey, timeout: float) -> dict[str, Any]:

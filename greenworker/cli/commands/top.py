@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import argparse
 import time
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing
-from typing import Any
+from dataclasses import asdict
+from typing import Any, NamedTuple
 
 from greenworker.app.remote.control import Control
 from greenworker.app.remote.history import ask_costs
@@ -21,9 +23,11 @@ from greenworker.cli.remote import print_json
 from greenworker.cli.replies import format_seconds, format_wait
 from greenworker.cli.terminal import Console, Group, Table, Text
 from greenworker.cli.values import empty_span_hint, format_time, past_time
+from greenworker.diagnosis.costs import CostSummary, summarize_costs
 from greenworker.diagnosis.model import listing
+from greenworker.diagnosis.wire import read
 from greenworker.errors import EXIT_OK
-from greenworker.protocol.costs import PARTS, REST, describe_tasks, sum_by_name
+from greenworker.protocol.costs import PARTS, REST
 from greenworker.protocol.history import LONG_PERIOD
 from greenworker.settings.secrets import mask
 
@@ -72,6 +76,22 @@ examples:
 """
 
 
+class Usage(NamedTuple):
+    """What the ``nodes`` report. ``rates`` has each task's runs a second."""
+
+    nodes: Sequence[str]
+    tasks: Sequence[CostSummary]
+    rates: Mapping[str, float]
+    in_children: Collection[str]
+
+    def as_json(self) -> dict[str, Any]:
+        tasks = [
+            {**asdict(task), "rate": self.rates[task.name], "in_children": task.name in self.in_children}
+            for task in self.tasks
+        ]
+        return {"nodes": self.nodes, "tasks": tasks}
+
+
 def configure(parser: argparse.ArgumentParser) -> None:
     span = parser.add_mutually_exclusive_group()
     span.add_argument(
@@ -99,11 +119,11 @@ def _show(namespace: argparse.Namespace) -> int:
     console = Console()
     with app.control.connected() as control:
         report = _ask(control, namespace)
-        if not report["nodes"]:
+        if not report.nodes:
             print_stderr(f"No greenworker node with this command replied on {mask(app.settings.broker.url)}.")
             return EXIT_NO_WORKERS
         if namespace.json:
-            print_json(report)
+            print_json(report.as_json())
         elif not console.has_width:
             console.print(_screen(report, namespace.total, MIN_WIDTH_FOR_SHARES), soft_wrap=True)
         elif namespace.once or not console.is_terminal:
@@ -162,7 +182,7 @@ def _changes_table(changes: Sequence[Mapping[str, Any]]) -> Table:
             if max(old or 0.0, new or 0.0) > least:
                 table.add_row(f"  {label}", *_compared(old, new), "")
         if before["queries"] or after["queries"]:
-            table.add_row("  queries", _queries(before), _queries(after), "", "")
+            table.add_row("  queries", _queries(read(CostSummary, before)), _queries(read(CostSummary, after)), "", "")
         table.add_row("  runs", f"{before['runs']:,}", f"{after['runs']:,}", "", "")
     return table
 
@@ -181,37 +201,37 @@ def _signed(seconds: float) -> str:
     return ("-" if seconds < 0 else "+") + format_seconds(abs(seconds))
 
 
-def _queries(task: Mapping[str, Any]) -> str:
-    return "?" if task["queries"] is None else f"{task['queries'] / task['runs']:,.1f}"
+def _queries(task: CostSummary) -> str:
+    return "?" if task.queries is None else f"{task.queries / task.runs:,.1f}"
 
 
-def _ask(control: Control, namespace: argparse.Namespace) -> dict[str, Any]:
+def _ask(control: Control, namespace: argparse.Namespace) -> Usage:
     nodes = ask_nodes(control, namespace.timeout)
     replies = ask_costs(control, nodes, recent=not namespace.total, timeout=reply_timeout(namespace.timeout))
-    tasks = describe_tasks(sum_by_name(reply["tasks"] for reply in replies.values()))
-    for task in tasks:  # each node's figures cover a different time
-        own = [reply for reply in replies.values() if task["name"] in reply["tasks"]]
-        task["rate"] = sum(reply["tasks"][task["name"]]["runs"] / reply["seconds"] for reply in own)
-        task["in_children"] = any(task["name"] in reply.get("in_children", ()) for reply in own)  # 0.8.0 does not say
-    return {"nodes": sorted(replies), "tasks": tasks}
+    rates: dict[str, float] = defaultdict(float)
+    for reply in replies.values():
+        for name, costs in reply["tasks"].items():
+            rates[name] += costs["runs"] / reply["seconds"]  # each node's figures cover a different time
+    in_children = {name for reply in replies.values() for name in reply.get("in_children", ())}  # 0.8.0 does not say
+    return Usage(sorted(replies), summarize_costs(reply["tasks"] for reply in replies.values()), rates, in_children)
 
 
-def _screen(report: Mapping[str, Any], is_total: bool, width: int, rows: int | None = None) -> Group:
-    tasks = escape_control_chars(report["tasks"])
-    runs = sum(task["runs"] for task in tasks)
+def _screen(usage: Usage, is_total: bool, width: int, rows: int | None = None) -> Group:
+    runs = sum(task.runs for task in usage.tasks)
     when = "since their start" if is_total else "in about the last minute"
-    title = f"{format_time(time.time())}  {runs:,} run(s) on {len(report['nodes'])} node(s) {when}"
-    if not tasks:
+    title = f"{format_time(time.time())}  {runs:,} run(s) on {len(usage.nodes)} node(s) {when}"
+    if not usage.tasks:
         return Group(title)
+    tasks = usage.tasks[:rows]
     legend = Text("  ").join(Text(f"{mark} {LABELS[part]}", style) for part, (mark, style) in STYLES.items())
     if width >= MIN_WIDTH_FOR_QUERIES:
         legend += Text("  ? unknown")
-    in_children = listing(task["name"] for task in tasks[:rows] if task["in_children"])
+    in_children = escape_control_chars(listing(task.name for task in tasks if task.name in usage.in_children))
     notes = [Text(f"In child processes: {in_children}", no_wrap=True)] if in_children else []
-    return Group(title, _table(tasks[:rows], width), "", legend, *notes)
+    return Group(title, _table(tasks, usage.rates, width), "", legend, *notes)
 
 
-def _table(tasks: Sequence[Mapping[str, Any]], width: int) -> Table:
+def _table(tasks: Sequence[CostSummary], rates: Mapping[str, float], width: int) -> Table:
     shares = LABELS if width >= MIN_WIDTH_FOR_SHARES else {}
     more = ["Wait p95", "Run p95", "Queries"] if width >= MIN_WIDTH_FOR_QUERIES else []
     table = Table("Task", "Rate", "Errors", "Run p50", *more, "Total", "Time goes to", *shares.values())
@@ -220,17 +240,18 @@ def _table(tasks: Sequence[Mapping[str, Any]], width: int) -> Table:
         column.justify = "left" if column.header == "Time goes to" else "right"
         column.no_wrap = True
     for task in tasks:
-        wait = format_wait(task["wait_p95"], task["stamped"], task["runs"])
-        details = [wait, format_seconds(task["run_p95"]), _queries(task)]
+        rate = rates[task.name]
+        wait = format_wait(task.wait_p95, task.stamped, task.runs)
+        details = [wait, format_seconds(task.run_p95), _queries(task)]
         table.add_row(
-            task["name"],
-            f"{task['rate']:,.1f}/s" if task["rate"] >= 0.1 else f"{task['rate'] * 3600:,.0f}/h",
-            f"{task['failed'] + task['retried']:,}",
-            format_seconds(task["run_p50"]),
+            escape_control_chars(task.name),
+            f"{rate:,.1f}/s" if rate >= 0.1 else f"{rate * 3600:,.0f}/h",
+            f"{task.failed + task.retried:,}",
+            format_seconds(task.run_p50),
             *details[: len(more)],
-            format_seconds(task["seconds"]),
-            _bar(task["parts"]),
-            *(_share(task["parts"][part], task["seconds"]) for part in shares),
+            format_seconds(task.seconds),
+            _bar(task.parts),
+            *(_share(task.parts[part], task.seconds) for part in shares),
         )
     return table
 

@@ -156,12 +156,17 @@ class Verdict(NamedTuple):
         growth: int = DELAY_FACTOR ** max(0, self.returns - 1)
         return self.since + min(MAX_DELAY, RULES[self.cause].delay * growth)
 
+    @property
+    def retry_at(self) -> float | None:
+        """When a name that was sent back may return."""
+        return self.stands_until if self.cause in SENT_BACK else None
+
     def describe(self) -> dict[str, str | float | None]:
-        """Return it for the commands and the dashboard. ``retry_at`` is when a name that was sent back may return."""
+        """Return it for the commands and the dashboard."""
         return {
             "place": self.place.value,
             "cause": self.cause.value,
             "detail": self.detail,
             "reason": self.reason,
-            "retry_at": self.stands_until if self.cause in SENT_BACK else None,
+            "retry_at": self.retry_at,
         }

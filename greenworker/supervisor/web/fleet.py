@@ -6,6 +6,8 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from greenworker.diagnosis.model import Deployment
+from greenworker.diagnosis.wire import read
 from greenworker.protocol.metrics import MAX_SERIES
 
 SILENT_TIMEOUT = 40.0  # seconds for which a node that no longer replies is still listed: it may only be busy
@@ -30,13 +32,14 @@ class Fleet:
         self.queues: dict[str, Mapping[str, Any]] = {}
         self.errors: list[dict[str, Any]] = []
         self.delayed: int | None = None
-        self.observed: Mapping[str, Any] = {}  # some fields of diagnosis.model.Deployment
+        self.observed = Deployment()  # the nodes' vitals, and what else only a worker can ask for
 
     def update(self, answer: Mapping[str, Any]) -> None:
         """Take in a worker's answer."""
         now, before = time.time(), self.nodes
         self.forget("" if answer["nodes"] else "no node has replied")
-        self.measured_at, self.observed = now, answer.get("observed", {})  # an older worker has none
+        self.measured_at = now
+        self.observed = read(Deployment, answer.get("observed", {}))  # an older worker has none
         if not answer["nodes"]:  # then no queue seems to have a consumer
             return
         self.nodes = {

@@ -11,16 +11,19 @@ import heapq
 import time
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, fields, replace
+from dataclasses import asdict, replace
 from operator import add, itemgetter, sub
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import greenworker
 from greenworker.base.records import record
-from greenworker.diagnosis.model import Deployment
-from greenworker.diagnosis.queues import age_of
-from greenworker.diagnosis.rules import worst_first
+from greenworker.diagnosis.backlogs import age_of
+from greenworker.diagnosis.model import LEVELS, Deployment, Queue
+from greenworker.diagnosis.processes import SupervisorStatus, check_processes
+from greenworker.diagnosis.rules import check_deployment
 from greenworker.diagnosis.schedule import timetable
+from greenworker.diagnosis.vitals import NodeVitals
+from greenworker.diagnosis.wire import read
 from greenworker.protocol.costs import RUN, WAIT, Costs, CostsByName, costs_since, percentiles, plus, sum_costs
 from greenworker.protocol.metrics import LENGTH, MAX_SERIES, OTHER, TaskNumbers, sum_metrics
 from greenworker.protocol.results import FAILURE
@@ -36,6 +39,7 @@ BLOCKED_TIMEOUT = 10.0  # seconds; a worker that is blocked for longer is not re
 STALL_TIMEOUT = 10.0  # seconds without a loop iteration after which the supervisor fails its liveness check
 QUANTILES = {"p50": 0.5, "p95": 0.95, "p99": 0.99}
 MAX_QUEUES = 500
+MAX_FINDINGS = 500
 NO_RUNS = TaskNumbers(sum_metrics(()))
 
 RECENT_WINDOW = 60.0  # seconds that count as recent
@@ -299,7 +303,8 @@ class Overview:
             "more": {"queues": max(0, len(queues) - MAX_QUEUES)},
         }
         found = self._deployment(status, detailed)
-        return {**status, "findings": worst_first(status, found), "schedule": timetable(found)}
+        schedule = [asdict(entry) for entry in timetable(found)]
+        return {**status, "findings": worst_first(status, found), "schedule": schedule}
 
     def _deployment(self, status: Mapping[str, Any], detailed: bool) -> Deployment:
         """Return what the rules need. Unless ``detailed``, it has no lines of code and no texts from messages."""
@@ -307,35 +312,28 @@ class Overview:
             {**each, "name": each["task"], "state": FAILURE, "at": each["last_at"], "error": each.get("text")}
             for each in status["failures"]
         ]
-        return replace(
-            self._backlogs(status["queues"], detailed),
-            broker=status["broker"],
-            breakers=status["breakers"],
+        reports = {
             **self.backlog.get("task_controls", {}),
-            errors=visible(self.fleet.errors, detailed) if self.fleet.nodes else own_failures,
-            runs={task["name"]: task["lately"] for task in status["tasks"]},
-        )
+            "broker": self.backlog.get("broker") or None,
+            "breakers": status["breakers"],
+            "errors": visible(self.fleet.errors, detailed) if self.fleet.nodes else own_failures,
+            "runs": {task["name"]: task["lately"] for task in status["tasks"]},
+        }
+        found = read(Deployment, reports, self._backlogs(status["queues"]))
+        vitals = {name: node if detailed else _without_lines(node) for name, node in found.vitals.items()}
+        return replace(found, vitals=vitals, evicted_at=self._evicted_at)
 
-    def _backlogs(self, queues: Sequence[Mapping[str, Any]], detailed: bool = True) -> Deployment:
+    def _backlogs(self, rows: Sequence[Mapping[str, Any]]) -> Deployment:
         """Return the queues with their history, and what was observed at the last poll of the nodes."""
-        fleet = self.fleet  # after a reload, its data may come from a newer version
-        observed = {each.name: fleet.observed[each.name] for each in fields(Deployment) if each.name in fleet.observed}
-        if not detailed:
-            observed["vitals"] = {
-                name: {**node, "tasks": {key: {**task, "line": None} for key, task in node["tasks"].items()}}
-                for name, node in observed.get("vitals", {}).items()
-            }
-        now, points = time.time(), list(self.totals.minutes.points)[::-1]
+        now = time.time()
+        points = list(self.totals.minutes.points)[::-1]
         histories = {
             name: [(now - point.time, point.depths.get(name, 0)) for point in points]
             for name in (points[0].depths if points else ())
         }
-        return Deployment(
-            now,
-            queues=[{**queue, "history": histories.get(queue["name"], ())} for queue in queues],
-            nodes={name: node["queues"] for name, node in fleet.nodes.items()},
-            **observed,
-        )
+        queues = [read(Queue, {**row, "history": histories.get(row["name"])}) for row in rows]
+        nodes = {name: node["queues"] for name, node in self.fleet.nodes.items()}
+        return replace(self.fleet.observed, time=now, queues=queues, nodes=nodes)
 
     def isolation(self) -> dict[str, Any]:
         """Return the child processes of all workers in total, the tasks that run in them, and each distinct verdict."""
@@ -411,7 +409,7 @@ class Overview:
             paused.update(own)
             consumers.update(name for name, since in own.items() if not since and not child.metrics["idle_because"])
         depths, ages, dead = (self.backlog.get(key, {}) for key in ("depths", "ages", "dead"))
-        queues = []
+        queues: list[dict[str, Any]] = []
         for name in {**paused, **depths}:
             seen = self.fleet.queues.get(name, {})
             queue = {"name": name, "depth": depths.get(name), "oldest_age": ages.get(name), "dead": dead.get(name)}
@@ -422,7 +420,8 @@ class Overview:
             queue["consumers"] = max(consumers[name], seen.get("consumers") or 0) or seen.get("consumers")
             queues.append({**queue, "delayed": seen.get("delayed")})
         found = self._backlogs(queues)
-        return [{**queue, "oldest_age": age_of(found, each)} for queue, each in zip(queues, found.queues, strict=True)]
+        oldest = {queue.name: age_of(found, queue) or None for queue in found.queues}
+        return [{**queue, "oldest_age": oldest[queue["name"]]} for queue in queues]
 
     def process(self, child: Child) -> dict[str, Any]:
         """Return the status of one worker process."""
@@ -458,6 +457,22 @@ class Overview:
         if report.reloading:
             return "reloading"
         return "starting" if reason else "ready"
+
+
+def worst_first(status: Mapping[str, Any], found: Deployment) -> list[dict[str, Any]]:
+    """Return what the dashboard and the metrics show: the findings that have a ``kind``."""
+    supervisor = read(SupervisorStatus, {**status["totals"], **status})
+    labelled = [each for each in (*check_processes(supervisor), *check_deployment(found)) if each.kind]
+    labelled.sort(key=lambda each: -LEVELS.index(each.level))
+    return [asdict(each) for each in labelled[:MAX_FINDINGS]]
+
+
+def _without_lines(node: NodeVitals) -> NodeVitals:
+    tasks = {
+        name: replace(task, line=None, oldest=task.oldest and replace(task.oldest, line=None))
+        for name, task in node.tasks.items()
+    }
+    return replace(node, tasks=tasks)
 
 
 def _service(host: str, rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:

@@ -264,7 +264,7 @@ def test_the_operator_sees_the_service_and_a_section_that_protects_it(shared, re
     (finding,) = (
         each for each in json.loads(shared.command("doctor", "--json").stdout)["findings"] if each["subject"] == host
     )
-    assert finding["text"].startswith(f"{lost} run(s) of green.alert succeeded although {host} refused")
+    assert finding["text"].startswith(f"{lost} run(s) of green.alert succeeded although their call to {host} failed")
     section = finding["fix"].partition("\n")[2]
     assert int(re.match(r"\[limit green.alert\]\nmax_running = (\d+)", section)[1]) <= 3 * cpu_count()
     (shared.scene.folder / "fix.ini").write_text(section)

@@ -146,7 +146,9 @@ def test_one_broken_customer_among_healthy_ones_is_found(shop, arguments):
     report = doctor(shop)
     assert report["tasks"]["shop.deliver"]["tally"]["bad"]["all"] == 0, "the runs have failed for one customer"
     findings = {each["kind"]: each for each in report["findings"] if each["subject"] in {broken, healthy}}
-    assert findings["refused_calls"]["text"].startswith(f"25 run(s) of shop.deliver succeeded although {broken}")
+    assert findings["refused_calls"]["text"].startswith(
+        f"25 run(s) of shop.deliver succeeded although their call to {broken}"
+    )
     assert "[limit" not in findings["refused_calls"]["fix"]
     assert findings["service_down"]["fix"].endswith("per argument NAME")
     assert "First change shop.deliver" in findings["service_down"]["fix"], "it catches the error"

@@ -8,11 +8,11 @@ from celery import Celery
 
 from greenworker.beat import report
 from greenworker.control import vitals
-from greenworker.diagnosis import memory, queues, schedule, stuck
+from greenworker.diagnosis import backlogs, memory, schedule, stuck
 
 vitals.INTERVAL = 0.1
-stuck.STUCK_AFTER = stuck.MIN_WAIT = queues.MIN_PERIOD = memory.MIN_PERIOD = report.GRACE = schedule.GRACE = 1.0
-queues.LONG_DRAIN = 10.0
+stuck.STUCK_AFTER = stuck.MIN_WAIT = backlogs.MIN_PERIOD = memory.MIN_PERIOD = report.GRACE = schedule.GRACE = 1.0
+backlogs.LONG_DRAIN = 10.0
 driver_for = vitals.driver_for
 vitals.driver_for = lambda settings: Path("counted").touch() or driver_for(settings)
 

@@ -20,6 +20,7 @@ from greenworker.base.observations import (
 )
 from greenworker.diagnosis.model import Deployment
 from greenworker.diagnosis.refusals import check_failing_hosts, check_outages
+from greenworker.diagnosis.wire import read
 from tests.support.scheduling.backlogs import FLOOR, FULL_RATE, Backlog, PolledLock, Server
 from tests.support.tiers import quick_only
 
@@ -464,7 +465,7 @@ def test_failing_hosts_stay_visible_among_thousands(every, count, failures):
 def test_many_hosts_that_are_down_give_few_findings_and_none_after_their_recovery():
     end = {"refusal": "connection refused"}
     backlog = Backlog(task=deliveries(100, lambda number, run: number < 15 and run.backlog.now < 15, end)).run(14)
-    assert [each.kind for each in host_findings(backlog)] == ["service_down"] * 3 + ["failing_hosts"]
+    assert [each.kind for each in host_findings(backlog)] == ["service_down"]
     assert host_findings(backlog.run(10)) == []
 
 
@@ -490,7 +491,6 @@ def test_a_call_that_fails_to_connect_counts_the_time_for_that():
 
 def host_findings(backlog):
     policy, now = backlog.policy, backlog.now
-    found = Deployment(
-        now, vitals={"node": {"outages": policy.outages(now), "failing_hosts": policy.failing_hosts(now)}}
-    )
+    vitals = {"node": {"outages": policy.outages(now), "failing_hosts": policy.failing_hosts(now)}}
+    found = read(Deployment, {"vitals": vitals})
     return [*check_outages(found), *check_failing_hosts(found)]

@@ -4,13 +4,15 @@ import re
 
 import pytest
 
-from greenworker.cli.findings import task_profiles
 from greenworker.cli.next_step import Proposal, as_ini, command_line, propose
 from greenworker.control.checkup import mask_arguments
-from greenworker.diagnosis.losses import check_losses
+from greenworker.diagnosis.facts import Setup
+from greenworker.diagnosis.losses import check_locks, check_losses
 from greenworker.diagnosis.model import max_running
+from greenworker.diagnosis.tasks import summarize_tasks
 from greenworker.isolation.placement.failures import REFUSAL, Symptom
 from greenworker.scheduling.tally import Bursts, RunTally
+from tests.support.diagnosis import summary, with_facts
 
 SETUP = {
     "name": "",
@@ -22,6 +24,11 @@ SETUP = {
     **dict.fromkeys(("is_prefork", "is_fixed", "may_grow", "has_limit_store"), True),
 }
 GROW = {"concurrency": "auto", "min_concurrency": 8}
+
+
+def losses_of(task):
+    found = with_facts({"setup": SETUP, "tasks": {"a": task}})
+    return [*check_losses(found), *check_locks(found)]
 
 
 @pytest.mark.parametrize(
@@ -40,10 +47,7 @@ def test_a_place_is_blamed_only_with_enough_runs_in_the_other(green, children, e
         tally.runs[in_child][False] = runs
         for _ in range(bad):
             tally.add_bad(Symptom("OSError"), in_child=in_child, is_above=False)
-    found = check_losses(
-        {"node": {"setup": SETUP, "tasks": {"a": {"tally": tally.describe(), "locks": [], "is_mostly_locked": False}}}},
-        (),
-    )
+    found = losses_of({"tally": tally.describe()})
     assert [each.text.partition("an error in ")[2].removesuffix(" (OSError)") for each in found] == expected
 
 
@@ -53,7 +57,7 @@ def test_refusals_are_not_blamed_on_a_place():
     for _ in range(10):
         tally.add_bad(REFUSAL, in_child=False, is_above=False)
     task = {"tally": tally.describe(), "locks": [], "is_mostly_locked": False}
-    (found,) = check_losses({"node": {"setup": SETUP, "tasks": {"a": task}}}, ())
+    (found,) = losses_of(task)
     assert "10 of 40 runs since the start" in found.text
 
 
@@ -74,9 +78,22 @@ def test_the_limit_that_cures_a_loss(error, task, is_customers, limit):
         tally.add_bad(Symptom(error), in_child=False, is_above=True, is_customers=is_customers)
     tally.bursts.total = tally.bursts.above = 3
     task = {"tally": tally.describe(), "locks": [], "is_mostly_locked": False} | task
-    (found,) = check_losses({"node": {"setup": SETUP, "tasks": {"a": task}}}, ())
+    (found,) = losses_of(task)
     assert found.level == "warning"
     assert found.sections.get("limit a", {}).get("max_running") == limit
+
+
+@pytest.mark.parametrize(
+    ("error", "advice"), [("AccountLocked", "check whether their work was done"), ("LockError", "longer timeout")]
+)
+def test_the_name_of_an_exception_never_writes_a_limit(error, advice):
+    tally = RunTally()
+    tally.runs[False] = [2, 200]  # too few at the baseline to compare
+    for _ in range(10):
+        tally.add_bad(Symptom(error), in_child=False, is_above=True)
+    (found,) = losses_of({"tally": tally.describe()})
+    assert advice in found.fix
+    assert not found.sections
 
 
 @pytest.mark.parametrize(
@@ -106,6 +123,7 @@ def test_an_outage_is_one_burst(runs, bursts):
         ([{}], 100, GROW),
         ([{}, {}], 12, {**GROW, "processes": 3}),
         ([{}], 3, {**GROW, "processes": 4}),
+        ([{"processes": 1}], 3, {**GROW, "processes": 4}),  # as in an installed service
         ([{"baseline": 4, "processes": 2}], 3, GROW),
         ([{"is_thread_safe": True}], 100, {}),
         ([{}], None, {}),
@@ -115,8 +133,9 @@ def test_an_outage_is_one_burst(runs, bursts):
     ],
 )
 def test_the_worker_section(setups, per_core, expected):
-    facts = {str(number): {"setup": SETUP | each, "tasks": {}} for number, each in enumerate(setups)}
-    proposals = propose(facts, {"a": {"per_core": per_core, "costs": {"seconds": 9}, "suits": "process"}}, [])
+    task = summary({"runs": 9}, {"runs": 9, "seconds": 9})
+    task.per_core = per_core
+    proposals = propose(with_facts(*({"setup": SETUP | each} for each in setups)), [task], [])
     assert {key: value for each in proposals for key, value in each.values.items()} == expected
 
 
@@ -134,8 +153,8 @@ def test_the_worker_section(setups, per_core, expected):
 def test_only_an_examined_name_with_isolation_process_gets_a_section(reported, expected):
     task = {"isolation": "process", "has_own_isolation": False, "in_children": True, "cause": "setting", "shares": {}}
     task |= {"runs": 9, "watched_runs": 9, "runtime": 1.0, "is_short": False, "longest_block": 0.0, "per_core": None}
-    facts = {"node": {"setup": SETUP, "tasks": {"a": task | reported}}}
-    proposals = propose(facts, task_profiles(facts), [])
+    found = with_facts({"setup": SETUP, "tasks": {"a": task | reported}})
+    proposals = propose(found, summarize_tasks(found), [])
     assert [each.values for each in proposals if each.section == "task a"] == expected
 
 
@@ -152,9 +171,8 @@ def test_only_an_examined_name_with_isolation_process_gets_a_section(reported, e
 )
 def test_a_limit_that_would_remove_another_or_stop_the_worker_is_only_a_comment(task, has_store, is_set):
     tasks = {"a": {"sections": {"limit": None}, "max_running": None} | task}
-    facts = {
-        "node": {"setup": {"has_limit_store": has_store, "task_settings": {"limit *.shared": "yes"}}, "tasks": tasks}
-    }
+    setup = {"has_limit_store": has_store, "task_settings": {"limit *.shared": "yes"}}
+    facts = with_facts({"setup": setup, "tasks": tasks})
     text = as_ini([Proposal("limit a", max_running(2), "An error said\n[worker]")], facts)
     active = [line for line in text.splitlines() if line and not line.startswith("#")]
     assert active == (["[limit a]", "max_running = 2", "running_scope = cluster"] if is_set else [])
@@ -178,11 +196,13 @@ def test_a_limit_that_would_remove_another_or_stop_the_worker_is_only_a_comment(
 )
 def test_the_command_line(old, setup, new):
     setup = {**SETUP, **setup, "arguments": list(mask_arguments(old.split()))}
-    assert command_line(setup, [Proposal("worker", GROW, "")], "next.ini") == f"{new} -C next.ini"
+    assert command_line(Setup(**setup), [Proposal("worker", GROW, "")], "next.ini") == f"{new} -C next.ini"
 
 
 def test_a_service_gets_the_file_as_a_drop_in():
     setup = {**SETUP, "arguments": ["worker", "-C", "/etc/greenworker/shop.ini"]}
-    install, reload = command_line(setup, [Proposal("worker", GROW, "")], "/srv/my shop/next.ini").split(" && ")
+    install, reload = command_line(Setup(**setup), [Proposal("worker", GROW, "")], "/srv/my shop/next.ini").split(
+        " && "
+    )
     assert install.startswith("sudo install -D -m 644 '/srv/my shop/next.ini' /etc/greenworker/shop.ini.d/doctor-2")
     assert reload == "sudo systemctl reload greenworker@shop"

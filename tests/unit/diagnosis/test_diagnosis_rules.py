@@ -5,15 +5,17 @@ from __future__ import annotations
 import json
 import random
 import time
+from dataclasses import asdict
 from types import SimpleNamespace
 
 import pytest
 
 from greenworker.base.units import MIB
+from greenworker.diagnosis.backlogs import age_of
 from greenworker.diagnosis.memory import MemorySample, find_leak
 from greenworker.diagnosis.model import Deployment
-from greenworker.diagnosis.queues import age_of
 from greenworker.diagnosis.rules import check_deployment
+from greenworker.diagnosis.wire import read
 from greenworker.service.ipc import Report
 from greenworker.supervisor.web.metrics import render_metrics
 from greenworker.supervisor.web.overview import Overview, Totals
@@ -61,7 +63,8 @@ def node(tasks, backlog=lambda ago: 0, rate=10.0, uptime=3_600.0, **fields):
 def deployment(*nodes, depth=0, paused=False, others=(), **fields):
     vitals = {f"n{number}": each for number, each in enumerate(nodes)}
     queue = {"name": "q", "depth": depth, "consumers": 1, "oldest_age": None, "dead": 0, "paused": paused}
-    return Deployment(NOW, queues=[queue], nodes={name: ["q"] for name in (*vitals, *others)}, vitals=vitals, **fields)
+    nodes = {name: ["q"] for name in (*vitals, *others)}
+    return read(Deployment, {"time": NOW, "queues": [queue], "nodes": nodes, "vitals": vitals, **fields})
 
 
 def kinds(found):
@@ -128,6 +131,50 @@ def test_one_hanging_run_among_healthy_ones_is_a_warning():
     assert (found.level, found.kind, found.action) == ("warning", "hanging", ("stack", "1", "n0"))
     assert found.text.endswith("of push on n0 has lasted 90 s (normally up to 200 ms), at shop.py:9 (push)")
     assert found.fix.endswith("greenworker control terminate 1")  # a signal's name would be taken for another id
+
+
+def test_a_worker_without_cpu_time_is_told_so_and_nothing_else_is_blamed():
+    fields = {
+        "holds": [{"task": "a", "cause": "growth", "waiting": 8}],
+        "outages": {"api:443": {"tasks": ["a"], "calls": 30, "refusal": "timeout"}},
+    }
+    assert kinds(deployment(node({"a": hung()}, growing, **fields), depth=32_000)) == [
+        "stuck",
+        "held",
+        "growing",
+        "service_down",
+    ]
+    starved, backlog = check_deployment(deployment(node({"a": hung()}, growing, cpu_wait=0.9, **fields), depth=32_000))
+    assert starved.text.startswith("n0 lacks CPU time: it has waited for a core for 90% of the last minute")
+    assert backlog.text.endswith("The bottleneck is that the worker lacks CPU time")
+    assert starved.fix == backlog.fix and starved.fix.endswith("More tasks at once cannot help")
+
+
+# --- hosts
+
+
+@pytest.mark.parametrize(("count", "named"), [(2, ["h0", "h1"]), (20, ["h0, h1, h10 and 17 more"])])
+def test_many_hosts_of_one_task_share_a_warning(count, named):
+    hosts = [f"h{number}" for number in range(count)]
+    outages = {host: {"tasks": ["hook"], "calls": 20, "refusal": "timeout"} for host in hosts}
+    swallowed = {host: {"runs": {"hook": 20}, "refusal": "timeout"} for host in hosts}
+    texts = [each.text for each in check_deployment(deployment(node({}, outages=outages, swallowed=swallowed)))]
+    calls = 20 * count // len(named)
+    lost = "so their work may be lost"
+    assert texts == [
+        *(f"The last {calls} calls of hook to {each} have failed (timeout)" for each in named),
+        *(
+            f"{calls} run(s) of hook succeeded although their call to {each} failed (timeout), {lost}"
+            for each in named
+        ),
+    ]
+
+
+def test_the_login_in_a_quoted_url_is_hidden():
+    error = "Server error '503' for url 'https://shop:hunter2@api.example/v1?key=hunter2'"
+    errors = [{"name": "a", "state": "FAILURE", "at": NOW, "error": error}]
+    found = check_deployment(deployment(errors=errors, breakers=[{"name": "a", "error": error}]))
+    assert [each.text.rpartition(" ")[2] for each in found] == ["'https://shop:***@api.example/v1?key=***'"] * 2
 
 
 # --- backlogs
@@ -216,7 +263,7 @@ def test_the_age_of_messages_without_timestamps_follows_from_what_all_nodes_have
 
 def test_a_point_that_was_recorded_just_now_gives_no_age():
     found = deployment(node({}, queues={"q": [(0.0, 500, 0), (60.0, 0, 900)]}), depth=500)
-    assert age_of(found, found.queues[0]) is None
+    assert age_of(found, found.queues[0]) == 0
 
 
 def test_the_dashboard_and_the_metrics_apply_the_rules_and_hide_the_line_without_the_token():
@@ -225,7 +272,8 @@ def test_the_dashboard_and_the_metrics_apply_the_rules_and_hide_the_line_without
     )
     overview = Overview(supervisor, Totals())
     overview.set_backlog({"depths": {"q": 20}}, "")
-    vitals = {"n0": node({"fetch": hung()}, lambda ago: 20 * (ago < 400), rate=0.0)}
+    tasks = {"fetch": hung(), "push": task(running=1, ended_ago=90.0, oldest={"age": 90.0, "line": "shop.py:9"})}
+    vitals = {"n0": node(tasks, lambda ago: 20 * (ago < 400), rate=0.0)}
     answer = {"nodes": {"n0": {"queues": ["q"], "total": 0}}, "queues": [], "errors": [], "delayed": 0}
     overview.fleet.update({**answer, "observed": {"vitals": vitals, "from a newer worker": 1}})
     assert "shop.py:7" in overview.status(True)["findings"][0]["text"]
@@ -292,7 +340,7 @@ def samples(size, held=lambda minute: 4, count=41):
 
 def test_a_leak_names_the_task_whose_runs_fit_it():
     leak = find_leak(samples(lambda minute, runs: 80 + 0.1 * runs["export"]))
-    [found] = check_deployment(deployment(node({}, leaks={"worker": leak})))
+    [found] = check_deployment(deployment(node({}, leaks={"worker": asdict(leak)})))
     assert (found.level, found.kind) == ("warning", "memory") and found.text.endswith("likeliest task is export")
 
 

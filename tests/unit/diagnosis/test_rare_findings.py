@@ -3,11 +3,14 @@
 import pytest
 
 from greenworker.broker.health import ServerHealth
-from greenworker.cli.commands.doctor import _add_costs
-from greenworker.cli.findings import check_server, check_workers
-from greenworker.diagnosis.costs import computes
+from greenworker.diagnosis.costs import CostSummary
 from greenworker.diagnosis.model import Deployment
-from greenworker.diagnosis.rules import check_deployment, check_processes
+from greenworker.diagnosis.processes import SupervisorStatus, check_processes
+from greenworker.diagnosis.rules import check_deployment
+from greenworker.diagnosis.servers import check_broker
+from greenworker.diagnosis.tasks import summarize_tasks
+from greenworker.diagnosis.wire import read
+from tests.support.diagnosis import summary, with_facts
 
 BREAKER = {"name": "pay", "key": "acme", "limit": 1, "waiting": 3, "error": ""}
 TASK = {"acks_late": True, "isolation": "auto", "in_children": False, "runs": 9, "longest_block": 0.0, "runtime": 1.0}
@@ -39,12 +42,12 @@ def texts(findings):
     ],
 )
 def test_deployment(state, expected):
-    assert texts(check_deployment(Deployment(0.0, **state)))[-1] == expected
+    assert texts(check_deployment(read(Deployment, state)))[-1] == expected
 
 
 @pytest.mark.parametrize(("revision", "expected"), [(0, "unknown: There is no schema"), (1, "lacks the latest fixes")])
 def test_schema(revision, expected):
-    (text,) = texts(check_server("broker", "url", ServerHealth("PostgreSQL", schema_revision=revision)))
+    (text,) = texts(check_broker(Deployment(broker=ServerHealth("PostgreSQL", schema_revision=revision))))
     assert expected in text
 
 
@@ -57,7 +60,7 @@ def test_schema(revision, expected):
     ],
 )
 def test_worker(facts, expected):
-    (text,) = texts(check_workers({"shop@lab": {**NODE, "tasks": {"pay": TASK}, **facts}}, ServerHealth("Redis")))
+    (text,) = texts(check_deployment(with_facts({**NODE, "tasks": {"pay": TASK}, **facts})))
     assert expected in text
 
 
@@ -73,24 +76,29 @@ def test_a_process_that_starts_or_retires_beside_a_consumer_is_no_problem(state,
         "blocked_for": 0,
         "last_end": "",
     }
-    status = {"why": why, "queues_fault": "", "results_fault": "", "totals": {"results_waiting": 0}}
-    assert len(texts(check_processes({**status, "processes": [process]}))) == count
+    assert len(texts(check_processes(read(SupervisorStatus, {"why": why, "processes": [process]})))) == count
 
 
 @pytest.mark.parametrize(("core", "expected"), [(5.0, True), (0.0, False)])
 def test_waits_for_a_core_do_not_make_a_task_one_that_waits(core, expected):
-    assert computes({"runs": 9, "seconds": 10.0, "parts": {"cpu": 2.0, "loop": 2.0, "core": core}}) is expected
+    assert CostSummary(runs=9, seconds=10.0, parts={"cpu": 2.0, "loop": 2.0, "core": core}).computes is expected
 
 
 def test_a_task_in_children_is_not_blamed_for_the_event_loop():
     costs = {"crop": {"runs": 9, "seconds": 9, "loop": 7, "cpu": 1}, "render": {"runs": 9, "seconds": 9, "cpu": 9}}
-    tasks = {"crop": {**TASK, "behavior": "blocks"}, "render": {**TASK, "behavior": "CPU-bound", "in_children": True}}
-    _add_costs(tasks, {"node": {"costs": costs}})
-    assert "which is busy mostly with crop" in tasks["crop"]["limited_by"]
+    crop, _ = summarize_tasks(
+        with_facts({"tasks": {"crop": TASK, "render": TASK | {"in_children": True}}, "costs": costs})
+    )
+    assert "which is busy mostly with crop" in crop.limited_by
 
 
-@pytest.mark.parametrize(("failed", "expected"), [(8, "green"), (9, "unknown")])
+@pytest.mark.parametrize(("failed", "expected"), [(8, "auto"), (9, "unknown")])
 def test_runs_that_have_all_failed_do_not_show_that_a_task_is_clean(failed, expected):
-    task = {**TASK, "isolation": "process", "behavior": "short", "suits": "green", "watched_runs": 9}
-    _add_costs({"pay": task}, {"node": {"costs": {"pay": {"runs": 9, "failed": failed}}}})
-    assert task["suits"] == expected
+    task = {**TASK, "isolation": "process", "outlook": "examined", "watched_runs": 9}
+    assert summary(task, {"runs": 9, "failed": failed}).suits == expected
+
+
+def test_a_reply_may_lack_fields_and_have_unknown_ones():
+    found = with_facts({"tasks": {"a": {"runs": 3, "locks": None, "from a later release": 1}}, "setup": {"cores": 8}})
+    (node,) = found.facts.values()
+    assert (node.tasks["a"].runs, node.tasks["a"].locks, node.setup.cores, node.failures) == (3, (), 8, ())

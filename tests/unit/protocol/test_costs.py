@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from greenworker.diagnosis.costs import explain
+from greenworker.diagnosis.costs import explain, summarize_costs
 from greenworker.protocol.costs import BOUNDS, MAX_HOSTS, RUN, RUN_KEYS, costs_since, describe_tasks, percentiles, plus
 from greenworker.protocol.message import Envelope
 from greenworker.protocol.waiting import WAITING_SINCE, mark_waiting, parked_since
@@ -69,6 +69,6 @@ def test_waiting_since_holds_for_one_attempt():
     ],
 )
 def test_advice_follows_the_largest_part(costs, expected):
-    rows = describe_tasks({"task": {"runs": 10, "seconds": 10, **costs}, "hog": {"runs": 1, "seconds": 5, "cpu": 5}})
+    rows = summarize_costs([{"task": {"runs": 10, "seconds": 10, **costs}, "hog": {"runs": 1, "seconds": 5, "cpu": 5}}])
     text = explain(rows[0], rows)
     assert expected in text if expected else text is None

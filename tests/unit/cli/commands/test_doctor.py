@@ -6,12 +6,15 @@ import json
 
 import pytest
 
-from greenworker.app.remote.survey import CELERY, NodeReport, QueueReport, Survey
+from greenworker.app.remote.survey import CELERY, NodeReport
 from greenworker.broker.health import ServerHealth
-from greenworker.cli.commands import doctor
-from greenworker.cli.findings import check_consumers, task_profiles
+from greenworker.cli import doctor_report
 from greenworker.cli.main import run
+from greenworker.diagnosis.model import Deployment, Queue
+from greenworker.diagnosis.queues import check_consumers
+from greenworker.diagnosis.tasks import summarize_tasks
 from greenworker.errors import BrokerError
+from tests.support.diagnosis import summary, with_facts
 
 
 def unknown_findings(capsys):
@@ -38,36 +41,45 @@ def test_a_schedule_that_cannot_be_read_is_not_checked(embedded, capsys, monkeyp
 
 @pytest.mark.parametrize(("has_broadcasts", "depth", "count"), [(False, 3, 1), (False, 0, 0), (True, 3, 0)])
 def test_a_broker_without_broadcasts_does_not_tell_who_consumes(has_broadcasts, depth, count):
-    queue = QueueReport("mail", depth, consumers=None, oldest=None, delayed=0, dead=0, paused=False, nodes=[])
-    found = Survey(ServerHealth("SQS", has_broadcasts=has_broadcasts), {}, [queue], 0)
+    found = Deployment(broker=ServerHealth("SQS", has_broadcasts=has_broadcasts), queues=[Queue("mail", depth)])
     expected = ("unknown", "3 task(s) wait in mail, and this broker does not tell who consumes it")
     assert [(each.level, each.text) for each in check_consumers(found)] == [expected] * count
 
 
+def printed_tasks(capsys, **node):
+    found = with_facts(node)
+    doctor_report.print_tasks(found, summarize_tasks(found))
+    return " ".join(capsys.readouterr().out.split())
+
+
 @pytest.mark.parametrize("count", [30, 31])
 def test_a_shortened_table_says_so(capsys, count):
-    task = {"isolation": "auto", "in_children": False, "runs": 9, "longest_block": 0.0, "runtime": 1.0, "costs": None}
-    doctor._print_tasks(task_profiles({"node": {"tasks": {f"task{number}": task for number in range(count)}}}), [])
-    assert (f"the 30 of {count} task names with the most runs" in capsys.readouterr().out) == (count > 30)
+    task = {"isolation": "auto", "in_children": False, "runs": 9, "longest_block": 0.0, "runtime": 1.0}
+    text = printed_tasks(capsys, tasks={f"task{number}": task for number in range(count)})
+    assert (f"the 30 of {count} task names with the most runs" in text) == (count > 30)
+
+
+def test_the_names_that_no_worker_reports_are_counted(capsys):
+    text = printed_tasks(capsys, tasks={f"task{number}": {"watched_runs": 0} for number in range(500)}, task_count=2000)
+    assert "The project has 2,000 task names, but a worker reports only its 500 busiest" in text
+    assert "has all" not in text
+
+
+def test_a_task_that_was_examined_before_a_restart_is_not_called_unchecked(capsys):
+    tasks = {"old": {"watched_runs": 0, "cause": "examined"}, "new": {"watched_runs": 0}}
+    assert printed_tasks(capsys, tasks=tasks) == "Not run yet, so not checked for shared state: new"
 
 
 @pytest.mark.parametrize(("cause", "per_core"), [("new", 3), ("computes", None)])
 def test_no_gain_is_promised_for_a_task_that_the_worker_keeps_in_children(cause, per_core):
-    costs = {"runs": 100, "seconds": 30.0, "parts": {"cpu": 10.0, "loop": 0.0, "core": 0.0}}
-    task = {"isolation": "auto", "in_children": True, "runs": 100, "longest_block": 0.0, "cause": cause, "costs": costs}
-    facts = {"node": {"tasks": {"index": task}}}
-    tasks = task_profiles(facts)
-    doctor._add_losses(tasks, facts)
-    assert tasks["index"]["per_core"] == per_core
+    task = {"isolation": "auto", "in_children": True, "runs": 100, "longest_block": 0.0, "cause": cause}
+    assert summary(task, {"runs": 100, "seconds": 30.0, "cpu": 10.0}).per_core == per_core
 
 
 @pytest.mark.parametrize(
     ("in_child", "in_total"), [(0.1, 1.0), (0.01, 10.0), (0.01, None)], ids=["deploy", "imports", "no-breakdown"]
 )
 def test_examinations_and_imports_do_not_lower_the_gain(in_child, in_total):
-    costs = {"runs": 100, "seconds": 40.0, "parts": {"cpu": in_total, "loop": 0.0, "core": 0.0}}
-    task = {"isolation": "auto", "in_children": False, "runs": 100, "longest_block": 0.0, "runtime": 0.4}
-    facts = {"node": {"tasks": {"hook": task | {"costs": costs, "typical_run": [in_child, 0.3]}}}}
-    tasks = task_profiles(facts)
-    doctor._add_losses(tasks, facts)
-    assert tasks["hook"]["per_core"] == 31
+    costs = {"runs": 100, "seconds": 40.0} | ({"cpu": in_total} if in_total else {})
+    task = {"isolation": "auto", "runs": 100, "longest_block": 0.0, "runtime": 0.4, "typical_run": [in_child, 0.3]}
+    assert summary(task, costs).per_core == 31

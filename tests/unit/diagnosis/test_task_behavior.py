@@ -2,9 +2,12 @@
 
 import pytest
 
-from greenworker.cli.findings import _check_isolation, task_profiles
 from greenworker.control.checkup import _green_outlook
+from greenworker.diagnosis.facts import TaskFacts
+from greenworker.diagnosis.tasks import summarize_tasks
+from greenworker.diagnosis.workers import check_isolation
 from greenworker.isolation.placement.verdicts import UNDECIDED, Cause, Place, Verdict
+from tests.support.diagnosis import summary, with_facts
 
 
 @pytest.mark.parametrize(
@@ -20,12 +23,8 @@ from greenworker.isolation.placement.verdicts import UNDECIDED, Cause, Place, Ve
 def test_behavior(isolation: str, runs: int, longest: float, total: float, behavior: str) -> None:
     task = {"isolation": isolation, "in_children": False, "runs": runs, "longest_block": longest, "blocked": total}
     task |= {"is_async": False, "blocks_at": "shop.py:7", "has_long_block": longest == 3.0}
-    task["outlook"] = _green_outlook(task)
-    assert profile_of(task)["behavior"] == behavior
-
-
-def profile_of(task):
-    return task_profiles({"node": {"tasks": {"a": task}}})["a"]
+    task["outlook"] = _green_outlook(TaskFacts(**task))
+    assert summary(task).behavior == behavior
 
 
 @pytest.mark.parametrize(
@@ -47,8 +46,8 @@ def profile_of(task):
 )
 def test_the_worker_judges_and_the_doctor_names_it(isolation, reported, expected):
     task = {"isolation": isolation, "in_children": False, "runs": 9, "longest_block": 0.0, "runtime": 1.0}
-    profile = profile_of(task | reported)
-    assert (profile["behavior"], profile["suits"]) == expected
+    profile = summary(task | reported)
+    assert (profile.behavior, profile.suits) == expected
 
 
 @pytest.mark.parametrize(
@@ -66,37 +65,50 @@ def test_most_runs_decide_unless_a_node_has_seen_harm(in_worker, child_runs, exp
     task = {"isolation": "auto", "in_children": False, "runs": 186, "longest_block": 0.0, "runtime": 0.1}
     task["is_short"] = False
     child = {**task, "isolation": "process", "in_children": True, "runs": child_runs, "outlook": "computes"}
-    profile = task_profiles({"one": {"tasks": {"a": task | in_worker}}, "two": {"tasks": {"a": child}}})["a"]
-    assert (profile["behavior"], profile["isolation"]) == expected
+    (profile,) = summarize_tasks(with_facts({"tasks": {"a": task | in_worker}}, {"tasks": {"a": child}}))
+    assert (profile.behavior, profile.facts.isolation) == expected
 
 
 def facts_with(cause, names=1):
     verdict = Verdict(cause)
     task = {"isolation": "auto", "runs": 9, "longest_block": 0.0, "runtime": 0.1, "watched_runs": 5}
     task |= {"in_children": verdict.place is not Place.GREEN, **verdict.describe()}
-    return {"node": {"tasks": {f"task{number}": task for number in range(names)}}}
+    return {"tasks": {f"task{number}": task for number in range(names)}}
 
 
 def test_the_cause_gives_the_behavior_and_green_is_never_advised_for_auto():
-    profiles = {cause: task_profiles(facts_with(cause))["task0"] for cause in Cause}
-    assert {cause for cause in Cause if profiles[cause]["behavior"] == "blocks"} == {Cause.BLOCKS, Cause.WAITS_IN_C}
-    assert profiles[Cause.LEAKS]["behavior"] == "keeps memory"
-    assert {each["suits"] for each in profiles.values()} == {"auto", "process"}
+    profiles = {cause: summarize_tasks(with_facts(facts_with(cause)))[0] for cause in Cause}
+    assert {cause for cause in Cause if profiles[cause].behavior == "blocks"} == {Cause.BLOCKS, Cause.WAITS_IN_C}
+    assert profiles[Cause.LEAKS].behavior == "keeps memory"
+    assert {each.suits for each in profiles.values()} == {"auto", "process"}
 
 
 @pytest.mark.parametrize("cause", [*sorted(UNDECIDED), Cause.REFRESHED_GLOBAL])
 def test_a_hundred_names_in_children_make_at_most_one_line(cause):
-    levels = [level for level, _, _ in _check_isolation(facts_with(cause, 100))]
+    levels = [each.level for each in check_isolation(with_facts(facts_with(cause, 100)))]
     assert levels == ([] if cause in UNDECIDED else ["ok"])
 
 
 def test_the_move_of_an_older_worker_is_reported_in_its_words():
     task = {"isolation": "auto", "in_children": True, "reason": "it forks", "runs": 9, "longest_block": 0.0}
-    assert list(_check_isolation({"old": {"tasks": {"a": task}}})) == [
-        ("ok", "a runs in child processes: it forks", "")
-    ]
+    (finding,) = check_isolation(with_facts({"tasks": {"a": task}}))
+    assert (finding.level, finding.text) == ("ok", "a runs in child processes: it forks")
 
 
 def test_a_name_that_two_workers_have_moved_for_different_causes_makes_one_line():
-    facts = {"one": facts_with(Cause.FORK)["node"], "two": facts_with(Cause.LEAKS)["node"]}
-    assert [text.partition(":")[0] for _, text, _ in _check_isolation(facts)] == ["task0 runs in child processes"]
+    (finding,) = check_isolation(with_facts(facts_with(Cause.FORK), facts_with(Cause.LEAKS)))
+    assert finding.text.startswith("task0 runs in child processes")
+
+
+@pytest.mark.parametrize(
+    ("reported", "seconds", "expected"),
+    [
+        ({"longest_block": 0.2}, 30.0, ("mostly waits", 30)),
+        ({"is_short": True}, 3.0, ("mostly waits", 30)),
+        ({"is_short": True}, 0.1, ("short", None)),
+    ],
+)
+def test_the_table_agrees_with_the_gain_that_the_report_begins_with(reported, seconds, expected):
+    task = {"isolation": "auto", "runs": 100, "longest_block": 0.0, "runtime": seconds / 100, "is_short": False}
+    found = summary(task | reported, {"runs": 100, "seconds": seconds, "cpu": seconds / 30})
+    assert (found.behavior, found.per_core) == expected

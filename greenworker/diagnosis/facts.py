@@ -1,0 +1,154 @@
+"""The records of a node's facts: its settings, and what its tasks have done since it started.
+
+``control/checkup`` reports them, and only ``doctor`` asks for them. Times are in seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import field
+
+from greenworker.base.records import record
+from greenworker.protocol.costs import CostsByName
+
+
+@record
+class Tally:
+    """How a task name's runs have gone: see ``scheduling/tally``. The keys of the counts are in losses.CONDITIONS."""
+
+    runs: Mapping[str, int] = field(default_factory=dict)
+    bad: Mapping[str, int] = field(default_factory=dict)
+    bursts: Mapping[str, int] | None = None  # of bad runs; 0.9.0 does not count them
+    errors: Mapping[str, int] = field(default_factory=dict)  # the bad runs by their kind of error
+    refused: int = 0
+    caught: int = 0
+    for_customer: int = 0  # errors for one account or host, which do not make a run bad
+    sign: str = ""  # an error that suggests a shared client
+
+
+@record
+class Limit:
+    """A number of runs at once that a ``reason`` has imposed, or the "mail" or "ssh" server (``cause``) at ``host``."""
+
+    limit: int = 0
+    reason: str = ""
+    cause: str = ""
+    host: str = ""
+
+
+@record
+class MaxRunning:
+    count: int = 0
+    has_key: bool = False
+
+
+@record
+class TaskFacts:
+    """A task name on one node."""
+
+    # Its settings. ``sections`` has the patterns of the [task] and the [limit] section that apply to it.
+    isolation: str = ""
+    has_own_isolation: bool = False
+    acks_late: bool = False
+    time_limit: float | None = None
+    is_async: bool = False
+    max_running: MaxRunning | None = None
+    sections: Mapping[str, str | None] = field(default_factory=dict)
+
+    # Where it runs, and why: see Verdict
+    in_children: bool = False
+    place: str | None = None
+    cause: str | None = None
+    place_reason: str | None = None
+    reason: str | None = None  # the same, but only while it is in children
+    retry_at: float | None = None
+    outlook: str | None = None  # the cause that ``auto`` would give a name that it may not move; since 0.10.0
+    uses: str = ""  # a way of starting processes that its code names
+    uses_gevent: bool = False
+    refreshes: str | None = None  # a sentence on the global that it refreshes for other tasks
+    hangs_at: str | None = None
+
+    # Its examination. ``shares`` says for each shared expression whether the finding is firm.
+    watched_runs: int | None = None  # None if this node examines no task
+    examined_runs: int = 0  # in the present examination
+    shares: Mapping[str, bool] = field(default_factory=dict)
+
+    # Its runs
+    runs: int = 0
+    runtime: float | None = None  # the mean of those that have succeeded
+    is_short: bool | None = None  # too short to block heavily, whatever it does
+    tally: Tally | None = None
+    child_runs: int | None = None
+    cpu_seconds: float | None = None  # of an average run in a child, like the next
+    wait_seconds: float | None = None
+    typical_run: Sequence[float] | None = None  # those two for a warm run
+    computes: bool = False  # too much to gain from more runs at once
+
+    # How it has blocked the event loop
+    longest_block: float | None = None  # None if the pool has no event loop
+    has_long_block: bool = False
+    blocked: float = 0.0  # in total
+    blocks_at: str | None = None
+
+    # What has limited it
+    met_limit: Limit | None = None
+    login_limit: Limit | None = None
+    locks: Sequence[str] = ()  # in Redis
+    is_mostly_locked: bool = False
+    skips_at_lock: bool = False
+
+
+@record
+class Setup:
+    """How a worker was started."""
+
+    arguments: Sequence[str] = ()  # without secrets
+    variables: Sequence[str] = ()  # the names of those that set something
+    default_files: Sequence[str] = ()  # the INI files that it reads without -C
+    task_settings: Mapping[str, str] = field(default_factory=dict)  # by "SECTION.key"
+    name: str = ""  # of its section [worker NAME]
+    baseline: int = 0  # see settings/baseline
+    processes: int | None = None
+    cores: int = 1
+    is_prefork: bool = False
+    is_fixed: bool = False  # its concurrency is a number, and a lower one than ``auto`` could reach
+    is_thread_safe: bool = False
+    may_grow: bool = False  # its flags do not ask for what green threads cannot give
+    has_limit_store: bool = True
+    prefork_children: int = 0
+    fitting_children: int | None = None  # in the memory budget
+
+
+@record
+class ErrorGroup:
+    """The failures or retries of the task ``name`` with one exception: see ``TaskHistory.failures``."""
+
+    name: str = ""
+    state: str = ""
+    exception: str | None = None
+    error: str = ""  # of the latest, like the next
+    at: float = 0.0
+    streak: int = 0  # since the task's last success
+    ids: Sequence[str] = ()
+
+
+@record
+class NodeFacts:
+    """A node. ``tasks`` has the busiest of its ``task_count`` names."""
+
+    setup: Setup | None = None  # since 0.9.0
+    slots: int = 0
+    max_tasks_per_child: int | None = None
+    file_limit: int = 0
+    open_files: int = 0
+    consumer_timeout: float | None = None
+    database_connections: int = 0  # to one of Django's database servers
+    unshared_databases: Mapping[str, str] = field(default_factory=dict)  # why, by alias
+    blocking_drivers: Sequence[str] = ()
+    integrations: Mapping[str, str] = field(default_factory=dict)  # their states
+    settings_warnings: Sequence[Sequence[str]] = ()  # each has a text and a fix
+    version_warnings: Sequence[str] = ()
+    task_count: int = 0
+    tasks: Mapping[str, TaskFacts] = field(default_factory=dict)
+    costs: CostsByName = field(default_factory=dict)
+    failures: Sequence[ErrorGroup] = ()

@@ -1,0 +1,85 @@
+"""The findings about the processes of one supervisor, which only its own dashboard can see."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import field
+
+from greenworker.base.records import record
+from greenworker.diagnosis.model import PROBLEM, RECENT, WARNING, Finding, span
+
+MAX_PENDING_RESULTS = 100
+
+
+@record
+class Blocker:
+    """The task that blocks an event loop. Code outside any task has no id."""
+
+    id: str = ""
+    name: str = "Code outside any task"
+
+
+@record
+class ProcessStatus:
+    name: str = ""
+    state: str = ""
+    running: int = 0
+    idle_because: str = ""  # why it does not consume
+    blocked_for: float = 0.0
+    blocked_by: Blocker = field(default_factory=Blocker)
+    started_at: float = 0.0
+    last_end: str = ""  # of its predecessor, such as "by SIGKILL"
+
+
+@record
+class SupervisorStatus:
+    """The part of ``/status`` that these rules need. ``why`` says why no process consumes."""
+
+    time: float = 0.0
+    state: str = ""
+    why: str = ""
+    processes: Sequence[ProcessStatus] = ()
+    queues_fault: str = ""
+    results_fault: str = ""
+    results_waiting: int = 0
+
+
+def check_processes(status: SupervisorStatus) -> Iterator[Finding]:
+    for process in status.processes:
+        yield from _check_process(process, status)
+    is_explained = any(each.blocked_for or each.idle_because for each in status.processes)
+    if status.why and not is_explained:
+        level = PROBLEM if status.state == "ready" else WARNING
+        yield Finding(level, "processes", f"No process is consuming: {status.why}", kind="idle")
+    if status.queues_fault and not all(each.blocked_for for each in status.processes):
+        yield Finding(PROBLEM, "broker", f"Queue depths are unavailable: {status.queues_fault}", kind="broker")
+    if status.results_fault:
+        text = f"Results cannot be stored: {status.results_fault}"
+        if status.results_waiting:
+            text += f"; {status.results_waiting:,} wait"
+        yield Finding(PROBLEM, "backend", text, kind="backend")
+    elif status.results_waiting > MAX_PENDING_RESULTS:
+        yield Finding(WARNING, "backend", f"{status.results_waiting:,} results are not stored yet", kind="backend")
+
+
+def _check_process(process: ProcessStatus, status: SupervisorStatus) -> Iterator[Finding]:
+    name = process.name
+    should_consume = status.why or process.state == "ready"  # in a reload, another process does
+    if process.blocked_for:
+        yield _blocked(process)
+    elif process.idle_because and should_consume:
+        yield Finding(PROBLEM, "processes", f"{name} is not consuming: {process.idle_because}", "", "idle", name)
+    if process.last_end.startswith("by ") and status.time - process.started_at < RECENT:
+        text = f"The previous process of {name} was killed {process.last_end}"
+        yield Finding(WARNING, "processes", text, "", "killed", name)
+
+
+def _blocked(process: ProcessStatus) -> Finding:
+    blocker = process.blocked_by
+    text = f"{blocker.name or Blocker().name} has blocked {process.name} for {span(process.blocked_for)}"
+    if process.running > 1:
+        text += f", and {process.running - 1:,} other task(s) in it must wait"
+    if not blocker.id:
+        return Finding(PROBLEM, "processes", text, "", "blocked", process.name)
+    fix = "give it isolation = process"
+    return Finding(PROBLEM, "processes", text, fix, "blocked", process.name, ("stack", blocker.id))

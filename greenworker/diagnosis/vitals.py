@@ -1,0 +1,173 @@
+"""The records of a node's vitals: what it is doing now. ``control/vitals`` reports them. Times are in seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import field
+from typing import NamedTuple
+
+from greenworker.base.records import record
+
+STARVED = 0.6  # the share of its time for which a process that lacks CPU time waits for a core
+
+
+class Point(NamedTuple):
+    """A queue's ``backlog`` some time ``ago``, and how many of its tasks the node has started since."""
+
+    ago: float
+    backlog: int
+    taken: float = 0
+
+
+@record
+class Run:
+    """A running task. It ``waits_for`` "cpu", "pool" or "database", if that is known, at a ``line`` of the project."""
+
+    age: float = 0.0
+    waits_for: str | None = None
+    line: str | None = None
+
+
+@record
+class TaskVitals:
+    """A task name on one node. ``age``, ``waits_for`` and ``line`` describe its typical running task, as in Run."""
+
+    running: int = 0
+    age: float = 0.0
+    waits_for: str | None = None
+    line: str | None = None
+    oldest: Run | None = None
+    id: str | None = None  # of the oldest run, like the next
+    time_limit: float = 0.0
+    in_children: bool = False
+    waiting: Mapping[str, int] = field(default_factory=dict)  # by queue: the tasks that are due, but have not started
+    waited: float = 0.0  # the longest of those
+    held_by: str | None = None  # what they wait for: see scheduling/waits
+    ended_ago: float | None = None
+    usual: float | None = None  # its longest recent success
+
+    @property
+    def typical(self) -> Run:
+        return Run(self.age, self.waits_for, self.line)
+
+
+@record
+class Hold:
+    """A backlog that a node holds back out of caution, and the settings on which the advice depends."""
+
+    task: str = ""
+    cause: str = ""  # a key of holds.ADVISERS
+    running: int = 0
+    waiting: int = 0  # in the worker
+    queue: str = ""
+    queued: int = 0  # on the broker, with any task name
+    reason: str | None = None  # why the task runs in children
+    shares_state: bool = False
+    examined_runs: int = 0
+    host: str | None = None  # its mail or SSH server
+    worker: str = ""  # the name of the section [worker NAME]
+    processes: int = 1
+    baseline: int = 0
+    is_fixed: bool = False
+    has_minimum: bool = False
+    has_children_limit: bool = False
+    has_limit_store: bool = True
+    database_connections: int = 0
+    memory_budget: int = 0
+
+
+@record
+class Leak:
+    """A process that has grown by ``growth`` to ``bytes``, and the tasks whose runs best explain it."""
+
+    bytes: int = 0
+    growth: int = 0
+    seconds: float = 0.0
+    tasks: Sequence[str] = ()
+
+
+@record
+class LongRun:
+    """A late-acked run that has lasted longer than the ``timeout`` of a shutdown."""
+
+    name: str = ""
+    seconds: float = 0.0
+    timeout: float = 0.0
+
+
+@record
+class StateFinding:
+    """A finding of the examination. ``is_isolated`` means that ``isolation = process`` was chosen for the task."""
+
+    task: str = ""
+    expression: str = ""
+    text: str = ""
+    fix: str = ""
+    is_firm: bool = False
+    needs_restart: bool = False
+    is_isolated: bool = False
+
+
+@record
+class Refusals:
+    """A host that refuses calls. It ``is_one_of_many`` if only some runs of its tasks call it, as a customer's does."""
+
+    refusal: str = ""  # the latest, such as "HTTP 503"
+    is_one_of_many: bool = False
+    # If it is down: the calls that it has refused in a row, their tasks, and the key of each task's limits
+    calls: int = 0
+    tasks: Sequence[str] = ()
+    keys: Mapping[str, str | None] = field(default_factory=dict)
+    # If tasks swallow its refusals: those runs by task name, and what it has accepted
+    runs: Mapping[str, int] = field(default_factory=dict)
+    at_once: int = 0
+    per_minute: float = 0.0
+    is_occasional: bool = False
+    bursts: int | None = None  # 0.9.0 does not count them
+
+
+@record
+class FailingHost:
+    calls: int = 0  # that have failed in a row
+    failure: str = ""
+    tasks: Sequence[str] = ()
+
+
+@record
+class FailingHosts:
+    """The hosts whose last call has failed. Unless ``is_complete``, there are more than ``count``."""
+
+    count: int = 0
+    is_complete: bool = True
+    worst: Mapping[str, FailingHost] = field(default_factory=dict)
+
+
+@record
+class NodeVitals:
+    """A node. ``queues`` has the history of each queue that it consumes, latest first."""
+
+    uptime: float = 0.0
+    slots: int = 0
+    busy: int = 0  # slots
+    waiting_for_child: int = 0
+    cpu: float = 0.0  # the share of one core that its own process has wanted in the last minute
+    cpu_wait: float = 0.0  # the share of that minute for which it has waited for a core, or for its cgroup's quota
+    spare_cpus: int = 0  # beyond one for each worker process
+    has_limit_store: bool = True
+    queues: Mapping[str, Sequence[Point]] = field(default_factory=dict)
+    tasks: Mapping[str, TaskVitals] = field(default_factory=dict)
+    holds: Sequence[Hold] = ()
+    long_runs: Sequence[LongRun] = ()
+    leaks: Mapping[str, Leak] = field(default_factory=dict)  # of the "worker" and of its "children"
+    shared_state: Sequence[StateFinding] = ()
+    outages: Mapping[str, Refusals] = field(default_factory=dict)  # by host, like the next
+    swallowed: Mapping[str, Refusals] = field(default_factory=dict)
+    failing_hosts: FailingHosts = field(default_factory=FailingHosts)
+
+    @property
+    def is_starved(self) -> bool:
+        return self.cpu_wait >= STARVED
+
+    @property
+    def is_full(self) -> bool:
+        return self.busy >= self.slots
