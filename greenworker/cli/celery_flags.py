@@ -32,7 +32,7 @@ _DESCRIPTION = "These work as in Celery. The following are accepted but have no 
 def add_celery_flags(parser: argparse.ArgumentParser, *, shown: bool = True) -> None:
     """Add the flags. ``ignored_flags`` reports those with no effect, and ``process.prepare`` applies the others."""
     ignored = (names[-1] for names in (*_IGNORED_OPTIONS, *_IGNORED_SWITCHES))
-    group = parser.add_argument_group("Celery worker flags", _DESCRIPTION.format(", ".join(ignored)) if shown else "")
+    group = parser.add_argument_group("Celery worker flags", _DESCRIPTION.format(", ".join(ignored)) if shown else None)
     purge_help = "Delete all queued messages before starting." if shown else argparse.SUPPRESS
     group.add_argument("--purge", "--discard", action="store_true", help=purge_help)
     _add_process_flags(group, shown)

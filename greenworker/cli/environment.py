@@ -30,7 +30,7 @@ def enter_environment(arguments: Sequence[str]) -> None:
         return
     login = {}
     if found.user is not None and IS_LINUX and os.geteuid() == 0:
-        login = _leave_root(found.user, found.directory)
+        login = _leave_root(found.user, found.directory, found.files)
     values = {}
     if found.environment_file is not None:
         values = read_variables(read_file(Path(found.environment_file))).values
@@ -42,7 +42,7 @@ def enter_environment(arguments: Sequence[str]) -> None:
     os.environ.update(wanted)
 
 
-def _leave_root(user: str, directory: str | None) -> dict[str, str]:
+def _leave_root(user: str, directory: str | None, files: Sequence[Path]) -> dict[str, str]:
     """Become ``user``, and return the variables that say so."""
     from greenworker.cli.users import find_account, switch_user  # imported lazily: its modules exist only on Unix
 
@@ -53,6 +53,12 @@ def _leave_root(user: str, directory: str | None) -> dict[str, str]:
         switch_user(account, account.pw_gid)
     except PermissionError:
         raise UsageError(f"[worker] user: this root may not become {user}: run the command as that user") from None
+    for file in files:
+        if not os.access(file, os.R_OK):
+            raise UsageError(
+                f"[worker] user: commands run as {user}, who cannot read {file}. If that is a service's new user, run "
+                "greenworker service install again. Otherwise move the file to where that user can read it"
+            )
     if not os.access(".", os.X_OK):  # root's home, usually. No process could be started from there
         os.chdir(directory if directory and os.access(directory, os.X_OK) else "/")
     return {"HOME": account.pw_dir, "USER": account.pw_name, "LOGNAME": account.pw_name}

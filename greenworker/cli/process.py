@@ -43,7 +43,7 @@ class Invocation:
     @classmethod
     def current(cls) -> Invocation:
         """Record the current command line, working directory and environment."""
-        return cls((sys.executable, *sys.orig_argv[1:]), working_directory(), dict(os.environ))
+        return cls((sys.executable, *sys.orig_argv[1:]), working_directory(os.environ), dict(os.environ))
 
     @property
     def is_reexec(self) -> bool:
@@ -108,12 +108,12 @@ class Invocation:
         os.execve(self.command[0], self.command, {**self.environ, **environ, REEXEC_VARIABLE: "yes"})
 
 
-def working_directory() -> str:
+def working_directory(environ: Mapping[str, str]) -> str:
     """Return the working directory as the caller's shell named it, without resolving symlinks.
 
     A symlink such as ``current`` may point to a newer release by the time the process restarts.
     """
-    cwd, name = os.getcwd(), os.environ.get("PWD", "")  # noqa: PTH109 - for chdir
+    cwd, name = os.getcwd(), environ.get("PWD", "")  # noqa: PTH109 - for chdir
     try:
         return name if os.path.isabs(name) and os.path.samefile(name, cwd) else cwd  # noqa: PTH117, PTH121
     except OSError:

@@ -78,6 +78,7 @@ class Report:
     wants_recycle: bool = False
     reload_requests: int = 0
     awaits_broker: bool = False  # it may hold acks, and cannot send them
+    is_disconnected: bool = False  # from its broker
     standby: bool = False  # see service/handover
     broadcast_shutdown: bool = False  # the remote shutdown was addressed to all nodes
     reload_failed: bool = False  # the latest one; never within MIN_RELOAD_TIME of its request

@@ -118,6 +118,8 @@ class SystemdNotifier:
             if report.reloading:
                 return "restarting"
             return "importing the project" if self._loaded_at is None else WAITING_FOR_BROKER
+        if report.is_disconnected and not report.ending:
+            return f"{WAITING_FOR_BROKER}, {report.running:,} running"
         rate = max(0, report.started - self._previous.started) / REPORT_INTERVAL
         lag = f"{report.late * 1e3:.0f} ms" if report.late < 1 else f"{report.late:,.0f} s"
         return f"{report.running:,} running, {rate:,.0f}/s, lag {lag}"

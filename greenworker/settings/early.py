@@ -10,6 +10,7 @@ import argparse
 import os
 import stat
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from greenworker.settings.ini import CONFIG_FLAGS, Document, config_paths, read_files, read_ini
@@ -25,8 +26,9 @@ _LISTEN = ROW_BY_NAME["http", "listen"]
 
 
 class Surroundings(NamedTuple):
-    """The settings of these names in [worker]."""
+    """The INI files that are named, and the settings of the other names in [worker]."""
 
+    files: Sequence[Path]
     user: str | None
     directory: str | None
     environment_file: str | None
@@ -40,8 +42,8 @@ def find_surroundings(argv: Sequence[str], environ: Mapping[str, str]) -> Surrou
         return None
     if not all(map(os.path.isfile, paths)):  # a pipe, as from -C <(...), can be read only once
         return None
-    found = Surroundings(*(_value(ROW_BY_NAME["worker", key], argv, environ) for key in Surroundings._fields))
-    return found if paths or any(found) else None
+    values = [_value(ROW_BY_NAME["worker", key], argv, environ) for key in Surroundings._fields[1:]]
+    return Surroundings(paths, *values) if paths or any(values) else None
 
 
 def find_pool(argv: Sequence[str], environ: Mapping[str, str]) -> str:

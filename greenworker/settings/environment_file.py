@@ -12,6 +12,7 @@ import json
 import re
 import zlib
 from collections.abc import Mapping
+from dataclasses import field
 from typing import Any
 
 from greenworker.base.records import record
@@ -29,15 +30,17 @@ _LINE = re.compile(
     )?(?:\n|\Z)""",
     re.VERBOSE,
 )
+_REFERENCE = re.compile(r"(?<!\\)\$\{\w")
 _INLINE_COMMENT = re.compile(r"[ \t]#")
 
 
 @record
 class Variables:
-    """The variables of a file, and its errors as (line, message)."""
+    """The variables of a file, and its errors as (line, message). A shell would expand the ``unexpanded`` ones."""
 
     values: dict[str, str]
     problems: list[tuple[int, str]]
+    unexpanded: list[str] = field(default_factory=list)
 
 
 def read_variables(source: SourceFile) -> Variables:
@@ -54,6 +57,8 @@ def read_variables(source: SourceFile) -> Variables:
             found.problems.append((number, "expected NAME=VALUE, with any quotation marks around the whole value"))
         elif line["name"]:
             found.values[line["name"]] = _value(line)
+            if _REFERENCE.search(line[0]) and not (line["quoted"] or "").startswith("'"):
+                found.unexpanded.append(line["name"])
             if line["bare"] and _INLINE_COMMENT.search(line["space"] + line["bare"]):
                 advice = "put the comment on its own line, or the value in quotation marks"
                 found.problems.append((number, f"the # may be a comment, or part of {line['name']}: {advice}"))

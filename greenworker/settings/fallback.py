@@ -12,7 +12,8 @@ from pathlib import Path
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask_url
-from greenworker.settings.state import has_shared_broker
+from greenworker.settings.state import BROKER_FILE_NAME, has_shared_broker
+from greenworker.settings.urls import sqlite_url
 
 CELERY_NAMES = ("CELERY_BROKER_URL", "BROKER_URL")  # in the environment and in Django's settings
 FOLDERS = (".", "/etc/greenworker")  # where the INI file usually is
@@ -48,4 +49,14 @@ def _named_brokers(settings: Settings) -> Iterator[tuple[str, object, str]]:
                 parser.read(path, "utf-8")
         except (configparser.Error, ValueError, OSError):
             continue  # another program's file
-        yield str(path), parser.get("broker", "url", fallback=None), f"set {CONFIG_VARIABLE}={path} or pass -C {path}"
+        yield str(path), _broker_in(parser), f"set {CONFIG_VARIABLE}={path} or pass -C {path}"
+
+
+def _broker_in(parser: configparser.ConfigParser) -> str | None:
+    """Return the broker that a file names, or the embedded one of a service that runs this very project."""
+    directory = parser.get("worker", "directory", fallback=None)
+    state = parser.get("worker", "state_directory", fallback=None)
+    embedded = None
+    if directory and state and os.path.realpath(directory) in map(os.path.realpath, (".", *sys.path)):
+        embedded = sqlite_url(Path(state, BROKER_FILE_NAME))
+    return parser.get("broker", "url", fallback=embedded)

@@ -5,15 +5,17 @@ These are warnings, because such a service may be running already. Each names a 
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from greenworker.settings.ini import DROP_IN_DIRECTORY, OWN_DROP_INS, SERVICE_DIRECTORY
+from greenworker.settings.environment_file import read_variables
+from greenworker.settings.ini import DROP_IN_DIRECTORY, OWN_DROP_INS, SERVICE_DIRECTORY, read_file
 from greenworker.settings.model import Settings, SettingsWarning
 from greenworker.settings.named_workers import KEYS
-from greenworker.settings.table import ROW_BY_NAME
+from greenworker.settings.table import INSTANCE_VARIABLE, ROW_BY_NAME
 
 
 def find_warnings(shared: Settings, workers: Sequence[Settings]) -> Iterator[SettingsWarning]:
@@ -27,6 +29,8 @@ def find_warnings(shared: Settings, workers: Sequence[Settings]) -> Iterator[Set
         yield from _overridden(shared, own)
     for own in workers or [shared]:
         yield from _misleading(own)
+    yield from _unexpanded_variables(shared)
+    yield from _other_user(shared)
     for path in map(Path, shared.files):
         yield from _misplaced_drop_in(path)
         yield from _unread_environment(path, shared)
@@ -132,6 +136,26 @@ def _unread_environment(path: Path, settings: Settings) -> Iterator[SettingsWarn
     if path.parent == SERVICE_DIRECTORY and settings.worker.environment_file is None and variables.exists():
         text = f"Only systemd reads {variables}, so neither a reload nor another command gets its variables"
         yield SettingsWarning(text, f"set [worker] environment_file = {variables}, and let the service's user read it")
+
+
+def _unexpanded_variables(settings: Settings) -> Iterator[SettingsWarning]:
+    file = settings.worker.environment_file
+    if file is not None and (names := read_variables(read_file(Path(file))).unexpanded):
+        text = f"In {file}, the ${{...}} in {', '.join(names)} is not expanded, unlike in python-dotenv or a shell"
+        fix = (
+            "write the value out, or put it in single quotes if it is meant that way. If the project reads this file "
+            "itself, remove it from [worker] environment_file"
+        )
+        yield SettingsWarning(text, fix)
+
+
+def _other_user(settings: Settings) -> Iterator[SettingsWarning]:
+    """Find a service whose unit has another user than its INI file."""
+    wanted = settings.worker.user
+    actual = os.environ.get("USER")
+    if INSTANCE_VARIABLE in os.environ and wanted and not wanted.isdecimal() and wanted != actual:
+        text = f"The service runs as {actual}, although [worker] user is {wanted}, because its unit decides that"
+        yield SettingsWarning(text, "run greenworker service install again, or change User= in the unit")
 
 
 def _value(settings: Settings, key: str) -> Any:

@@ -41,7 +41,7 @@ _CLASSES = Names(
     "names such as package.module:Class separated by commas",
     r"[A-Za-z_][\w.]*:[A-Za-z_][\w.]*",
 )
-_ABSOLUTE_PATH = r"(?!.*\s[#;])/[^\n\0]{0,4095}"
+_ABSOLUTE_PATH = r"/[^\n\0]{0,4095}"
 INTEGRATION_NAMES = sorted(INTEGRATIONS)
 _INTEGRATIONS = Names("NAME,...", f"one or more of {', '.join(INTEGRATION_NAMES)}", "|".join(INTEGRATION_NAMES))
 _RELEASES = Names(
@@ -361,7 +361,7 @@ class WorkerSettings:
         flags=("--reload",),
     )
     state_directory: str | None = optional(
-        Text("DIR", "an absolute directory path", _ABSOLUTE_PATH),
+        Text("DIR", "an absolute directory path", rf"(?!.*\s[#;]){_ABSOLUTE_PATH}"),
         "Directory for the embedded broker and other persistent state.",
         default_note="$STATE_DIRECTORY (systemd), else $XDG_DATA_HOME/greenworker, else ~/.local/share/greenworker",
     )

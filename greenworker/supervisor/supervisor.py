@@ -193,6 +193,7 @@ class Supervisor:
             ending=self._stopping,
             reloading=reloading or (self._single_worker and self._ready and (not ready or reports[0].reloading)),
             reload_failed=not reloading and self._reload_failed,
+            is_disconnected=bool(reports) and all(each.is_disconnected for each in reports),
             running=sum(each.running for each in reports),
             started=self._started,
             late=max((each.late for each in reports), default=0.0),

@@ -340,6 +340,7 @@ class WorkController:
         source = self.consumer.source
         return Report(
             awaits_broker=source is not None and source.unavailable and self.clock.monotonic() < self._acks_expire_at,
+            is_disconnected=source is None or source.unavailable,
             ready=self._was_ready and not self.shutdown.begun,
             ending=self.shutdown.begun and not self.restart_wanted,
             reloading=self._restarter.in_progress or self.restart_wanted,

@@ -11,6 +11,7 @@ until_() { for _ in $(seq 600); do "$@" && return; sleep 0.1; done; echo "never:
 says() { journalctl -u "$1" -o cat --no-pager | grep -q -- "$2"; }
 consumes() { [[ $(state "$1" StatusText) = [0-9]* ]]; }
 has_restarted() { [ "$(state "$1" NRestarts) $(state "$1" ActiveState)" = "1 active" ] && consumes "$1"; }
+lacks_broker() { [[ $(state "$1" StatusText) = "waiting for the broker"* ]]; }
 reads() { runuser -u "$1" -- cat "$2" >/dev/null 2>&1 && echo yes || echo no; }
 with_drop_in() {
     cp "$1" /etc/systemd/system/$unit.service.d/more.conf
@@ -26,7 +27,7 @@ finish() {
 trap finish EXIT
 
 useradd --no-create-home --groups www-data alice
-useradd --no-create-home --gid users bob
+useradd --no-create-home --gid users --groups www-data bob
 useradd --no-create-home --gid users carol
 chown -R alice:alice /home/alice
 chmod 750 /home/alice
@@ -43,7 +44,7 @@ cd "$project"
 touch shop.log
 echo "failed import: $(shown greenworker service install shop -A probes)"
 echo "its cause: $(grep -c "caused by PermissionError.*shop.log" /last)"
-echo "after it: $(systemctl is-enabled $unit) $(state $unit ActiveState)"
+echo "after it: $(ls /etc/greenworker | xargs) $(ls /etc/systemd/system | grep -c greenworker)"
 rm shop.log
 cat /secrets.env >>/etc/greenworker/shop.env
 
@@ -79,6 +80,12 @@ echo "reload by name: $(cd / && shown greenworker reload -C shop)"
 echo "files of root: $(find /home/alice /var/lib/greenworker/shop -user root -not -path '*/.venv/*' | xargs)"
 echo "importers: $(ls /run/importers | xargs -n 1 id -un | xargs)"
 
+# A second run with one more flag, and one from another project
+pid=$(state $unit MainPID)
+echo "more flags: $(shown greenworker service install shop --time-limit 1h) $(grep -c -e '^queues = celery,mail' -e '^time_limit' /etc/greenworker/shop.ini)"
+echo "its reload: $([ "$pid" = "$(state $unit MainPID)" ] && echo same process) $(grep -c reloading /last)"
+echo "another project: $(cd /opt/shop && shown greenworker service install shop -A shop --user bob) $(grep -c 'belongs to the project' /last)"
+
 echo "with setuid.conf: $(with_drop_in .venv/lib/systemd/system/drop-ins/setuid.conf)"
 echo "with the guide's lines: $(with_drop_in /allowed.conf)"
 echo "with strict.conf: $(with_drop_in .venv/lib/systemd/system/drop-ins/strict.conf)"
@@ -86,17 +93,18 @@ echo "with strict.conf: $(with_drop_in .venv/lib/systemd/system/drop-ins/strict.
 echo "broken second run: $(shown greenworker service install shop -A nothing) $(grep -c '^app = probes' /etc/greenworker/shop.ini)"
 echo "# mine" >>/etc/greenworker/shop.ini
 cp /etc/greenworker/shop.ini /before.ini
-pid=$(state $unit MainPID)
 echo "second run: $(shown greenworker service install shop -A probes -c 3) $(cmp /before.ini /etc/greenworker/shop.ini && echo kept)"
-[ "$pid" = "$(state $unit MainPID)" ] && echo "its process: the same"
 echo "uninstall: $(shown greenworker service uninstall shop) $(systemctl is-enabled $unit) $(state $unit ActiveState)"
 echo "kept: $(ls -d /etc/greenworker/shop.ini /var/lib/greenworker/shop /etc/systemd/system/$unit.service.d 2>/dev/null | xargs)"
 
 redis-cli -p 7391 shutdown
-echo "without a broker: $(cd / && shown greenworker service install shop) $(systemctl is-enabled $unit)"
+echo "without a broker: $(shown greenworker service install shop) $(systemctl is-enabled $unit)"
 echo "meanwhile: $(state $unit ActiveState), $(state $unit StatusText), $(systemctl list-jobs --no-legend $unit.service | wc -l) jobs"
 redis-server --port 7391 --save '' --daemonize yes >/dev/null
 echo "once it is back: $(call shop probes.describe)"
+redis-cli -p 7391 shutdown
+until_ lacks_broker $unit && echo "an outage: shown"
+redis-server --port 7391 --save '' --daemonize yes >/dev/null
 systemctl stop $unit
 
 # Celery's documented unit, for a user whose group has other members
@@ -118,5 +126,15 @@ cd /srv/own
 echo "embedded: $(shown greenworker service install own -A shop --broker-file-group www-data) $(grep -c GREENWORKER_CONFIG /last)"
 systemctl restart greenworker@own
 echo "sent by a member: $(runuser -u alice -- /opt/greenworker/bin/greenworker call -C own shop.add 2 2 --wait 2>&1 | tail -n 1)"
+echo "a sender without the file: $(runuser -u bob -- env HOME=/srv/own /opt/greenworker/bin/python -c 'import shop; shop.app.settings' 2>&1 | grep -c 'set GREENWORKER_CONFIG=/etc/greenworker/own.ini')"
+
+# Another user, by an edit
+cd /srv/old && chmod 777 . && chmod 666 shop.log
+sed -i 's/^user = bob/user = carol/' /etc/greenworker/old.ini
+echo "commands meanwhile: $(shown greenworker status -C old) $(grep -c 'service install again' /last)"
+echo "a new user: $(shown greenworker service install old) $(ps -o user= -p "$(state greenworker@old MainPID)")"
+echo "their secrets are readable: $(reads bob /etc/greenworker/old.env) $(reads carol /etc/greenworker/old.env)"
+
+cd /srv/own
 echo 'from greenworker.signals import worker_init as s; import os; s.connect(lambda **_: os._exit(70), weak=False)' >>shop.py
 echo "failed start: $(shown greenworker service install exits -A shop) $(systemctl is-enabled greenworker@exits)"

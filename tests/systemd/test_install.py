@@ -77,7 +77,7 @@ def test_one_command_ends_with_a_running_and_enabled_service(told: dict[str, str
 def test_a_failed_import_names_its_cause_and_starts_nothing(told: dict[str, str]) -> None:
     assert told["failed import"] == "70"
     assert told["its cause"] == "1"
-    assert told["after it"] == "disabled inactive"
+    assert told["after it"] == "shop.env 0"
 
 
 def test_a_failed_start_is_reported_and_not_enabled(told: dict[str, str]) -> None:
@@ -132,7 +132,21 @@ def test_commands_find_the_service_by_name_from_any_directory(told: dict[str, st
 def test_a_second_run_keeps_what_works_and_what_was_edited(told: dict[str, str]) -> None:
     assert told["broken second run"] == "78 1"
     assert told["second run"] == "0 kept"
-    assert told["its process"] == "the same"
+
+
+def test_a_second_run_adds_its_flags_and_reloads(told: dict[str, str]) -> None:
+    assert told["more flags"] == "0 2"
+    assert told["its reload"] == "same process 1"
+
+
+def test_another_project_cannot_take_the_name(told: dict[str, str]) -> None:
+    assert told["another project"] == "64 1"
+
+
+def test_the_user_can_be_changed(told: dict[str, str]) -> None:
+    assert told["commands meanwhile"] == "64 1"
+    assert told["a new user"] == "0 carol"
+    assert told["their secrets are readable"] == "no yes"
 
 
 def test_uninstall_keeps_the_settings_and_the_state(told: dict[str, str]) -> None:
@@ -144,6 +158,7 @@ def test_a_broker_that_is_down_does_not_hold_up_the_boot(told: dict[str, str]) -
     assert told["without a broker"] == "69 enabled"
     assert told["meanwhile"] == "active, waiting for the broker, 0 jobs"
     assert told["once it is back"] == '"shop new"'
+    assert told["an outage"] == "shown"
 
 
 def test_celerys_documented_unit_becomes_a_service(told: dict[str, str]) -> None:
@@ -155,3 +170,4 @@ def test_celerys_documented_unit_becomes_a_service(told: dict[str, str]) -> None
 def test_members_of_file_group_can_send_to_the_embedded_broker(told: dict[str, str]) -> None:
     assert told["embedded"] == "0 1"
     assert told["sent by a member"] == "4"
+    assert told["a sender without the file"] == "1"

@@ -167,6 +167,8 @@ def _write(path: Path, proposals: Sequence[next_step.Proposal], facts: Facts) ->
         raise UsageError(
             f"--write: the user {getpass.getuser()} may not create {path}: choose another directory"
         ) from None
+    except FileNotFoundError:
+        raise UsageError(f"--write: expected a file in a directory that exists, got {path}") from None
     except OSError as exc:
         raise UsageError(f"--write: expected a new file, got {path}: {exc.strerror}. Choose another name") from None
     return sorted({next_step.command_line(node["setup"], proposals, str(path)) for node in facts.values()})

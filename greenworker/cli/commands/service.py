@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import os
 import re
 import shlex
-from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
 from greenworker.base.units import MINUTE, format_duration
 from greenworker.cli.celery_flags import add_celery_flags
-from greenworker.cli.installer import celery_unit, files, processes, texts
+from greenworker.cli.installer import celery_unit, files, processes, steps, texts
 from greenworker.cli.installer.files import ServiceFile
 from greenworker.cli.installer.plan import STATE_DIRECTORY, ServicePlan, absolute
 from greenworker.cli.output import print_stderr
 from greenworker.cli.values import duration
-from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, EXIT_UNAVAILABLE, GreenworkerError, SettingsError, UsageError
+from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, SettingsError, UsageError
 from greenworker.settings.command_line import add_arguments, config_files, flag_values
 from greenworker.settings.environment_file import read_variables
 from greenworker.settings.ini import CONFIG_VARIABLE, read_file, read_files
@@ -30,8 +27,7 @@ Run "service install NAME" with sudo in the project's directory, and add the wor
 greenworker@NAME, starts it, and enables it at boot. The service uses this virtual environment and this directory, and
 runs as the directory's owner. The flags go into /etc/greenworker/NAME.ini, which other commands read with -C NAME.
 
-A second run replaces only the files that nobody has edited. Without flags, it keeps the settings as they are. It
-restarts a running service only if a file has changed.
+A second run adds its flags to the earlier ones, and reloads the service. It never replaces an edited file.
 
 "service uninstall NAME" stops and removes the service. It keeps the settings and the state."""
 EPILOG = """\
@@ -93,7 +89,7 @@ def run(namespace: argparse.Namespace) -> int:
     if namespace.action == "uninstall":
         return _uninstall(ServicePlan(namespace.name), namespace)
     plan = _plan(namespace)
-    to_write = _choose_files(plan, keeps_settings=not _has_options(namespace))
+    to_write = _choose_files(plan)
     for note in dict.fromkeys(plan.notes):
         print_stderr(f"Note: {note}")
     if namespace.dry_run:
@@ -101,28 +97,25 @@ def run(namespace: argparse.Namespace) -> int:
             print(f"==> {file.path} <==\n{file.shown or file.text}")
         return EXIT_OK
     changed = [file for file in to_write if files.present_text(file.path) != file.text]
-    summary = _write_and_check(plan, changed, namespace.wait)
-    code = _start(plan, namespace.wait, has_changed=bool(changed))
+    summary = steps.write_and_check(plan, changed, namespace.wait)
+    code = steps.apply(plan, changed, namespace.wait)
     if code != EXIT_SOFTWARE:
         _print_next_steps(plan, summary, namespace.unit)
     return code
 
 
-def _has_options(namespace: argparse.Namespace) -> bool:
-    """Return whether the command line says anything about the service besides its name."""
-    others = namespace.unit, namespace.uid, namespace.gid, namespace.workdir, namespace.umask, namespace.loader
-    return bool(flag_values(namespace) or config_files(namespace) or any(others))
-
-
 def _plan(namespace: argparse.Namespace) -> ServicePlan:
+    """Put the service together: from what an earlier run has left, the old unit, the shell, the files and the flags."""
     plan = ServicePlan(namespace.name)
     if namespace.unit is not None:
         celery_unit.add_unit(plan, namespace.unit)
     plan.add_environment(os.environ)
     plan.add_files(read_files(config_files(namespace), {}))
     plan.add_flags(namespace)
-    if files.is_edited(plan.ini_file) or (plan.ini_file.exists() and not _has_options(namespace)):
-        return _with_present_settings(plan)
+    if plan.ini_file.exists():
+        _add_present_files(plan)
+    if files.is_edited(plan.ini_file):
+        return plan
     plan.choose_user()
     if namespace.unit is not None:
         celery_unit.run_like_prefork(plan, namespace.wait)
@@ -130,10 +123,24 @@ def _plan(namespace: argparse.Namespace) -> ServicePlan:
     return plan
 
 
-def _with_present_settings(plan: ServicePlan) -> ServicePlan:
-    """Return the plan with the settings of the INI file that stays, so that the unit agrees with that."""
-    present = replace(plan, sections={"worker": {}})
-    present.add_files(read_files([plan.ini_file], {}))
+def _add_present_files(plan: ServicePlan) -> None:
+    """Keep the settings that no flag changes. An edited INI file stays whole, and the unit has to agree with it."""
+    present = ServicePlan(plan.name)
+    is_edited = files.is_edited(plan.ini_file)
+    present.add_files(read_files([plan.ini_file], {}) if is_edited else [read_file(plan.ini_file)])
+    _require_same_project(plan, present)
+    plan.previous_user = files.installed_user(plan)
+    if not is_edited:
+        present.add_sections(plan.sections)
+    elif any(plan.sections.values()):
+        plan.notes.append(f"Kept {plan.ini_file}, because it has been edited. Your flags do not change it.")
+    plan.sections = present.sections
+    if plan.worker.get("environment_file") == str(plan.environment_file):
+        plan.variables = read_variables(read_file(plan.environment_file)).values | plan.variables
+
+
+def _require_same_project(plan: ServicePlan, present: ServicePlan) -> None:
+    """Raise UsageError unless the INI file that exists is for the project that is being installed."""
     if missing := [key for key in ("directory", "user") if key not in present.worker]:
         plan.choose_user()
         lines = "".join(f"\n  {key} = {plan.worker[key]}" for key in missing)
@@ -141,91 +148,37 @@ def _with_present_settings(plan: ServicePlan) -> ServicePlan:
             f"{plan.ini_file} exists and is never replaced, but it does not say enough for a service. Move it away, "
             f"or add this to its section [worker], and run this command again:{lines}"
         )
-    return present
+    theirs = present.worker["directory"]
+    ours = plan.worker.get("directory", absolute(Path()))
+    if os.path.realpath(theirs) != os.path.realpath(ours):
+        raise UsageError(
+            f"the service {plan.name} belongs to the project in {theirs}, and not to {ours}. Choose another name, or "
+            f"run this command there. If the project has moved, first change directory in {plan.ini_file}"
+        )
 
 
-def _choose_files(plan: ServicePlan, *, keeps_settings: bool) -> list[ServiceFile]:
+def _choose_files(plan: ServicePlan) -> list[ServiceFile]:
     """Return the files that may be written, and add a note on each that has to stay although it should change."""
-    template, *own = files.files_of(plan)
     chosen = []
-    for file in template, *own:
-        if keeps_settings and file is not template and file.path.exists():
-            continue
+    for file in files.files_of(plan):
         if not files.is_edited(file.path):
             chosen.append(file)
-        elif file is template and files.present_text(file.path) != file.text:
+        elif file.path == plan.environment_file:
+            present = read_variables(read_file(file.path)).values
+            if names := ", ".join(name for name, value in plan.variables.items() if present.get(name) != value):
+                plan.notes.append(f"Kept {file.path}, because it has been edited. Set {names} there yourself.")
+        elif file.path.name == texts.TEMPLATE and files.present_text(file.path) != file.text:
             plan.notes.append(
                 f"Kept {file.path}, which is not the unit of this version, and may forbid what your tasks need. To "
                 "replace it for all services, delete it and run this command again."
             )
-        elif file.path == plan.environment_file:
-            present = read_variables(read_file(file.path)).values
-            if names := [name for name, value in plan.variables.items() if present.get(name) != value]:
-                plan.notes.append(
-                    f"Kept {file.path}, because it has been edited. Set {', '.join(names)} there yourself."
-                )
-        elif file is not template:
-            plan.notes.append(f"Kept {file.path}, because it has been edited. Your flags do not change it.")
+        elif file.path.suffix == ".conf":
+            plan.notes.append(f"Kept {file.path}, because it has been edited.")
     return chosen
 
 
-def _write_and_check(plan: ServicePlan, to_write: Sequence[ServiceFile], timeout: float) -> str:
-    """Write the files, and return what check-config says. If the project does not load, put replaced files back."""
-    previous = [replace(file, text=text) for file in to_write if (text := files.present_text(file.path)) is not None]
-    was_running = not processes.unit_state(plan.unit_name).is_stopped
-    for file in to_write:
-        files.write(file, plan)
-        print(f"Wrote {file.path}", flush=True)
-    checked = processes.run_as_service(plan, ["check-config", "--import", "-C", str(plan.ini_file)], {}, timeout)
-    if checked.returncode == 0:
-        return checked.stdout
-    advice = _failure_advice(plan)
-    if was_running:
-        for file in previous:
-            files.write(file, plan)
-        advice = "The running service and its files are as they were before."
-    error = GreenworkerError(
-        f"the project does not load as the user {plan.account.pw_name}:\n\n{checked.stderr.rstrip()}\n\n{advice}"
-    )
-    error.exit_code = checked.returncode if checked.returncode > 1 else EXIT_SOFTWARE
-    raise error
-
-
-def _failure_advice(plan: ServicePlan) -> str:
-    advice = "Correct that, and run this command again."
-    named = plan.worker.get("environment_file", plan.environment_file)
-    advice += f" If the project needs environment variables, put them into {named}"
-    dotenv = Path(plan.worker["directory"], ".env")
-    return f"{advice}, or pass --environment-file .env" if dotenv.exists() and named != str(dotenv) else f"{advice}."
-
-
-def _start(plan: ServicePlan, timeout: float, *, has_changed: bool) -> int:
-    """Start the service, and enable it unless it fails. Print what it has logged."""
-    unit = plan.unit_name
-    processes.systemctl("daemon-reload")
-    if not has_changed and processes.unit_state(unit).is_consuming:
-        processes.systemctl("enable", unit)
-        print(f"{unit} is running already, and starts at boot. No file has changed, so it was not restarted.")
-        return EXIT_OK
-    print(f"Starting {unit} as the user {plan.account.pw_name}, in {plan.worker['directory']}", flush=True)
-    state = processes.restart(unit, timeout)
-    if state is not None:
-        print(f"\n{processes.journal(state.invocation)}\n", flush=True)
-    if state is not None and state.has_exited:
-        processes.stop(unit, timeout)  # or systemd would try again every five seconds
-        print_stderr(f"{unit} failed to start, for the reason above. {_failure_advice(plan)}")
-        return EXIT_SOFTWARE
-    processes.systemctl("enable", unit)
-    if state is not None and state.is_consuming:
-        print(f"{unit} is running, and starts at boot.")
-        return EXIT_OK
-    reason = "the old worker is finishing its tasks" if state is None else f"it is {state.status or 'starting'}"
-    print(f"{unit} is installed and starts at boot, but takes no tasks yet, because {reason}. It keeps trying.")
-    return EXIT_UNAVAILABLE
-
-
 def _print_next_steps(plan: ServicePlan, summary: str, old_unit: str | None) -> None:
-    steps = {
+    commands = {
         "Show its state": f"systemctl status {plan.unit_name}",
         "Follow its log": f"sudo journalctl -fu {plan.unit_name}",
         "Change its settings": f"sudoedit {plan.ini_file}",
@@ -233,8 +186,8 @@ def _print_next_steps(plan: ServicePlan, summary: str, old_unit: str | None) -> 
         "Check it, and get advice": f"sudo {shlex.join(texts.program())} doctor -C {plan.name}",
     }
     if old_unit is not None:
-        steps["Stop Celery's worker"] = f"sudo systemctl disable --now {shlex.quote(Path(old_unit).name)}"
-    print("", *(f"  {purpose + ':':<28}{command}" for purpose, command in steps.items()), sep="\n")
+        commands["Stop Celery's worker"] = f"sudo systemctl disable --now {shlex.quote(Path(old_unit).name)}"
+    print("", *(f"  {purpose + ':':<28}{command}" for purpose, command in commands.items()), sep="\n")
     if re.search(rf"broker +sqlite:/+{STATE_DIRECTORY}", summary):
         print(
             "\nThe service has an embedded broker of its own. Programs that send tasks find it only if they run with\n"
@@ -243,22 +196,10 @@ def _print_next_steps(plan: ServicePlan, summary: str, old_unit: str | None) -> 
 
 
 def _uninstall(plan: ServicePlan, namespace: argparse.Namespace) -> int:
-    drop_in = files.drop_in_path(plan)
+    drop_in = files.drop_in_directory(plan) / files.DROP_IN
     if not drop_in.exists():
         raise UsageError(f"expected a service that this command has installed, but there is no {drop_in}")
     if namespace.dry_run:
         print(f"This would stop and disable {plan.unit_name}, and remove {drop_in} unless it has been edited.")
         return EXIT_OK
-    processes.systemctl("disable", plan.unit_name)
-    if not processes.stop(plan.unit_name, namespace.wait):
-        print_stderr(f"{plan.unit_name} is disabled, but still finishes its tasks. Run this command again afterwards.")
-        return EXIT_UNAVAILABLE
-    if not files.is_edited(drop_in):
-        drop_in.unlink()
-    with contextlib.suppress(OSError):  # it has the operator's files, and is listed below
-        drop_in.parent.rmdir()
-    processes.systemctl("daemon-reload")
-    kept = (plan.ini_file, plan.environment_file, STATE_DIRECTORY / plan.name, drop_in.parent)
-    print(f"{plan.unit_name} is stopped and uninstalled. These are kept:")
-    print(*(f"  {path}" for path in kept if path.exists()), sep="\n")
-    return EXIT_OK
+    return steps.uninstall(plan, namespace.wait)

@@ -7,10 +7,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import grp
 import hashlib
 import os
 import pwd
+import re
+import stat
 import struct
 import tempfile
 from pathlib import Path
@@ -22,6 +25,7 @@ from greenworker.errors import GreenworkerError
 
 UNIT_DIRECTORY = Path("/etc/systemd/system")
 DROP_IN = "10-install.conf"  # sorts before override.conf, from systemctl edit, so that the operator's lines win
+EXTRA_DROP_IN = "20-install.conf"  # has what --from and some flags add, so that a run without them keeps it
 
 # A POSIX ACL, as in <linux/posix_acl_xattr.h>: a version, and then (tag, permissions, id) in the order of these tags
 _ACL_ATTRIBUTE = "system.posix_acl_access"
@@ -38,17 +42,25 @@ class ServiceFile:
     shown: str | None = None
 
 
-def drop_in_path(plan: ServicePlan) -> Path:
-    return UNIT_DIRECTORY / f"{plan.unit_name}.service.d" / DROP_IN
+def drop_in_directory(plan: ServicePlan) -> Path:
+    return UNIT_DIRECTORY / f"{plan.unit_name}.service.d"
+
+
+def installed_user(plan: ServicePlan) -> str | None:
+    """Return the user that the service's present drop-in names, if it has one."""
+    found = re.search(r"^User=(.+)", _content(drop_in_directory(plan) / DROP_IN) or "", re.MULTILINE)
+    return found[1] if found else None
 
 
 def files_of(plan: ServicePlan) -> list[ServiceFile]:
     """Return the files of a service, the template first."""
     files = [
         ServiceFile(UNIT_DIRECTORY / texts.TEMPLATE, texts.template_text()),
-        ServiceFile(drop_in_path(plan), texts.drop_in_text(plan)),
+        ServiceFile(drop_in_directory(plan) / DROP_IN, texts.drop_in_text(plan)),
         ServiceFile(plan.ini_file, texts.ini_text(plan), texts.ini_text(plan, masked=True)),
     ]
+    if text := texts.extra_drop_in_text(plan):
+        files.append(ServiceFile(drop_in_directory(plan) / EXTRA_DROP_IN, text))
     if plan.worker.get("environment_file") == str(plan.environment_file):
         shown = texts.environment_text(plan, masked=True)
         files.append(ServiceFile(plan.environment_file, texts.environment_text(plan), shown))
@@ -95,11 +107,20 @@ def write(file: ServiceFile, plan: ServicePlan) -> None:
         raise GreenworkerError(f"cannot write {file.path}: {exc.strerror}") from None
 
 
+def let_service_read_settings(plan: ServicePlan) -> None:
+    """Give the private files that exist to the service's user, who may be another than when they were written."""
+    for path in plan.ini_file, plan.environment_file:
+        if path.exists() and not path.stat().st_mode & stat.S_IROTH:
+            _let_only_service_read(path, plan)
+
+
 def _let_only_service_read(path: Path, plan: ServicePlan) -> None:
     """The members of ``file_group`` may read too, because senders need the settings to find the embedded broker."""
     account = plan.account
-    if plan.file_group or _is_only_member(account, plan.gid):
-        os.chown(path, 0, plan.gid)
+    if plan.file_group or _is_only_member(account):
+        with contextlib.suppress(OSError):  # it has none
+            os.removexattr(path, _ACL_ATTRIBUTE)
+        os.chown(path, 0, plan.gid if plan.file_group else account.pw_gid)
         path.chmod(0o640)
         return
     entries = ((_OWNER, 6, 0), (_NAMED_USER, 4, account.pw_uid), (_GROUP, 0, 0), (_MASK, 4, 0), (_OTHERS, 0, 0))
@@ -109,11 +130,12 @@ def _let_only_service_read(path: Path, plan: ServicePlan) -> None:
     except OSError as exc:
         raise GreenworkerError(
             f"cannot keep {path.name} from the other members of {account.pw_name}'s group, because its file system "
-            f"refuses ACLs ({exc.strerror}). Name a group that has no other members with --gid"
+            f"refuses ACLs ({exc.strerror}). Give that user a group of their own"
         ) from None
 
 
-def _is_only_member(account: pwd.struct_passwd, gid: int) -> bool:
+def _is_only_member(account: pwd.struct_passwd) -> bool:
+    gid = account.pw_gid
     try:
         members = set(grp.getgrgid(gid).gr_mem)
     except KeyError:

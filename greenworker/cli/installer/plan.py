@@ -37,6 +37,7 @@ class ServicePlan:
     variables: dict[str, str] = field(default_factory=dict)
     unit: dict[str, list[str]] = field(default_factory=lambda: {"Unit": [], "Service": []})
     group: str | None = None  # instead of the user's own
+    previous_user: str | None = None  # if the service is installed already
     notes: list[str] = field(default_factory=list)
 
     @property
@@ -75,6 +76,10 @@ class ServicePlan:
     def add_settings(self, values: Mapping[tuple[str, str], str]) -> None:
         for (section, key), text in values.items():
             self.sections.setdefault(section, {})[key] = text
+
+    def add_sections(self, sections: Mapping[str, Mapping[str, str]]) -> None:
+        for header, values in sections.items():
+            self.sections.setdefault(header, {}).update(values)
 
     def add_files(self, files: Iterable[SourceFile]) -> None:
         """Add the settings of INI files. Raise SettingsError if one cannot be read or parsed."""
@@ -148,4 +153,13 @@ class ServicePlan:
 
 def absolute(path: str | Path) -> str:
     """Return an absolute path that keeps its symlinks, because a deploy may switch one to the next release."""
-    return os.path.normpath(Path(working_directory(), path))
+    return os.path.normpath(Path(working_directory(_variables_before_sudo()), path))
+
+
+def _variables_before_sudo() -> Mapping[str, str]:
+    """sudo removes PWD, which alone tells through which symlink the shell has entered the directory."""
+    try:
+        words = Path(f"/proc/{os.getppid()}/environ").read_text(errors="surrogateescape").split("\0")
+    except OSError:  # the parent belongs to another user
+        return os.environ
+    return dict(word.partition("=")[::2] for word in words) if "SUDO_USER" in os.environ else os.environ

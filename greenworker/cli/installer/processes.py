@@ -46,7 +46,7 @@ class UnitState:
 
     @property
     def lacks_broker(self) -> bool:
-        return self.active == "active" and self.status == WAITING_FOR_BROKER
+        return self.active == "active" and self.status.startswith(WAITING_FOR_BROKER)
 
 
 def require_root_and_systemd() -> None:
@@ -57,9 +57,9 @@ def require_root_and_systemd() -> None:
         raise UsageError(f"expected root's rights. Run it as: sudo {' '.join(program())} service ...")
 
 
-def systemctl(*arguments: str) -> str:
+def systemctl(*arguments: str, timeout: float = SYSTEMCTL_TIMEOUT) -> str:
     """Return the output of systemctl, or raise GreenworkerError."""
-    done = _run(["systemctl", *arguments], SYSTEMCTL_TIMEOUT)
+    done = _run(["systemctl", *arguments], timeout)
     if done.returncode:
         raise GreenworkerError(f"systemctl {' '.join(arguments)} failed: {done.stderr.strip()}")
     return done.stdout

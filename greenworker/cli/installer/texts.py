@@ -19,7 +19,7 @@ from greenworker.settings.table import find_row
 
 TEMPLATE = "greenworker@.service"
 COMMENTS = {
-    ("worker", "user"): "Commands that root runs switch to this user. The unit has it too, as User=.",
+    ("worker", "user"): "Commands that root runs switch to this user. After a change here, run service install again.",
     ("worker", "processes"): "With this setting, a reload starts the new code beside the old, so tasks never pause.",
     (
         "task",
@@ -54,10 +54,8 @@ def template_text() -> str:
 
 def drop_in_text(plan: ServicePlan) -> str:
     """Return the drop-in that adapts the template to the project."""
-    lines = [f"# Put your own lines into another drop-in: systemctl edit {plan.unit_name}"]
-    if plan.unit["Unit"]:
-        lines += ["[Unit]", *plan.unit["Unit"], ""]
-    lines += [
+    lines = [
+        f"# Put your own lines into another drop-in: systemctl edit {plan.unit_name}",
         "[Service]",
         *_identity_lines(plan),
         "ExecStart=",
@@ -76,15 +74,23 @@ def drop_in_text(plan: ServicePlan) -> str:
         lines += ["# The worker reads its environment file itself, and again at each reload.", "EnvironmentFile="]
     if libraries := plan.variables.get("LD_LIBRARY_PATH"):  # Python may need it before it can read that file
         lines.append(f"Environment={_quote(f'LD_LIBRARY_PATH={libraries}')}")
-    return "\n".join([*lines, *plan.unit["Service"], ""])
+    return "\n".join([*lines, ""])
+
+
+def extra_drop_in_text(plan: ServicePlan) -> str:
+    """Return the lines that come from an old unit or from flags such as --umask, if there are any."""
+    service = list(plan.unit["Service"])
+    if plan.group is not None and not plan.file_group:
+        service.append(f"Group={_group_name(plan.gid)}")
+    sections = {"Unit": plan.unit["Unit"], "Service": service}
+    return "".join("\n".join([f"[{name}]", *lines, ""]) for name, lines in sections.items() if lines)
 
 
 def _identity_lines(plan: ServicePlan) -> Iterator[str]:
     account = plan.account
     yield f"User={account.pw_name}"
-    yield f"Group={_group_name(plan.gid)}"
-    if plan.gid != account.pw_gid and plan.file_group:
-        yield f"SupplementaryGroups={_group_name(account.pw_gid)}"
+    yield f"Group={_group_name(plan.gid if plan.file_group else account.pw_gid)}"
+    yield f"SupplementaryGroups={_group_name(account.pw_gid)}"  # which reads the settings, whatever Group= becomes
     if account.pw_uid == 0:  # without these, root could not use the files of other users
         yield "CapabilityBoundingSet=CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER"
     try:
@@ -124,7 +130,8 @@ def ini_text(plan: ServicePlan, *, masked: bool = False) -> str:
     """Return the INI file."""
     lines = [f"# The settings of {plan.unit_name}. To apply a change, run: systemctl reload {plan.unit_name}"]
     for header, values in plan.sections.items():
-        lines += ["", f"[{header}]"]
+        if values or header.startswith("worker "):  # an empty [worker NAME] is a worker too
+            lines += ["", f"[{header}]"]
         first = [key for key in _FIRST_KEYS if key in values]
         for key in dict.fromkeys([*first, *values]):
             if comment := COMMENTS.get((header, key)):

@@ -28,6 +28,7 @@ def test_each_state_change_is_notified(tmp_path):
         assert first == {"STATUS": "1,204 running, 500/s, lag 2 ms", "READY": "1"}
         assert "READY" not in told(ready=True)
         assert told(alive=False, ready=True, late=90.0) == {"STATUS": "0 running, 0/s, lag 90 s"}
+        assert told(ready=True, is_disconnected=True, running=3) == {"STATUS": "waiting for the broker, 3 running"}
         before = told(ready=True, reloading=True)
         again = told(ready=True, reloading=True)  # systemd may have requested another reload meanwhile
         assert before["RELOADING"] == again["RELOADING"] == "1"

@@ -82,6 +82,12 @@ def test_senders_get_the_settings_in_the_file(tmp_path):
     assert loaded.broker.url == ("redis://file/0",)
 
 
+def test_a_reference_to_another_variable_gets_a_warning(tmp_path):
+    (tmp_path / "shop.env").write_text('A=${HOST}/x\nB=\'${HOST}\'\nC=pa$$word\nD="${HOST}"\nE="\\${HOST}"\n')
+    [warning] = load_settings(overrides={("worker", "environment_file"): f"{tmp_path}/shop.env"}, environ={}).warnings
+    assert "in A, D is not expanded" in warning.text
+
+
 def test_a_missing_file_is_an_error(tmp_path):
     with pytest.raises(SettingsError, match=r"shop.env: cannot read: No such file.*\[worker\] environment_file"):
         load_settings(overrides={("worker", "environment_file"): f"{tmp_path}/shop.env"}, environ={})

@@ -2,6 +2,7 @@
 
 import pytest
 
+from greenworker.errors import SettingsError
 from greenworker.settings import ini, load_settings, overridden
 
 
@@ -57,3 +58,17 @@ def test_an_environment_file_that_only_systemd_reads_gets_a_warning(etc):
     assert f"environment_file = {etc}/shop.env" in warning.fix
     (etc / "shop.ini").write_text(f"[worker]\nenvironment_file = {etc}/shop.env\n")
     assert load("shop").warnings == ()
+
+
+def test_a_misspelled_name_lists_the_services(etc):
+    with pytest.raises(SettingsError, match="are mail, shop"):
+        load("shpo")
+
+
+def test_a_user_that_the_unit_does_not_have_gets_a_warning(etc, monkeypatch):
+    (etc / "shop.ini").write_text("[worker]\nuser = www-data\n")
+    monkeypatch.setenv("USER", "alice")
+    assert load("shop").warnings == ()
+    monkeypatch.setenv("GREENWORKER_INSTANCE", "shop")
+    [warning] = load("shop").warnings
+    assert "runs as alice" in warning.text

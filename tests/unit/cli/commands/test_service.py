@@ -76,7 +76,7 @@ def test_flags_become_a_short_ini_file_and_nothing_is_written(install, tmp_path)
     assert preview.settings.task.begins_green
     assert preview.settings.beat.enabled
     assert preview.settings.log.format == "text"
-    assert "UMask=0027" in preview.files["10-install.conf"]
+    assert "UMask=0027" in preview.files["20-install.conf"]
 
 
 def test_an_invalid_flag_is_refused(install):
@@ -97,6 +97,21 @@ def test_a_symlink_stays_one(install, tmp_path):
     assert install("-A", "proj", "--workdir", "current").settings.worker.directory == str(tmp_path / "current")
 
 
+def test_sudo_does_not_hide_the_symlink(install, tmp_path, monkeypatch):
+    (tmp_path / "release").mkdir()
+    (tmp_path / "current").symlink_to("release")
+    monkeypatch.chdir("release")
+    monkeypatch.setenv("SUDO_USER", USER)
+    with subprocess.Popen(
+        ["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env={"PWD": f"{tmp_path}/current"}
+    ) as sudo:
+        sudo.stdin.write(b"started\n")
+        sudo.stdin.flush()
+        sudo.stdout.readline()
+        monkeypatch.setattr(os, "getppid", lambda: sudo.pid)
+        assert install("-A", "proj").settings.worker.directory == str(tmp_path / "current")
+
+
 def test_secrets_are_masked_and_stay_out_of_the_unit(install, monkeypatch):
     monkeypatch.setenv("CELERY_RESULT_BACKEND", "redis://:hunter2@host/1")
     monkeypatch.setenv("CELERY_TOKEN", "hunter2")
@@ -115,7 +130,7 @@ def test_an_ini_file_that_was_written_by_hand_stays_and_names_the_user(install, 
     (tmp_path / "etc").mkdir()
     (tmp_path / "etc" / "shop.ini").write_text("[worker]\napp = proj\n")
     assert f"directory = {tmp_path}\n  user = {USER}" in install("-A", "other").errors
-    (tmp_path / "etc" / "shop.ini").write_text("[worker]\napp = proj\ndirectory = /srv\nuser = daemon\n")
+    (tmp_path / "etc" / "shop.ini").write_text(f"[worker]\napp = proj\ndirectory = {tmp_path}\nuser = daemon\n")
     preview = install("-A", "other")
     assert set(preview.files) == {"greenworker@.service", "10-install.conf"}
     assert "User=daemon" in preview.files["10-install.conf"]
@@ -184,7 +199,8 @@ def test_what_cannot_be_carried_over_is_named(from_unit, tmp_path):
     assert "hunter2" not in preview.errors
     assert not preview.settings.beat.enabled
     assert preview.variables == {"A": "two words", "B": "100%"}
-    assert "Nice=5" in preview.files["10-install.conf"]
+    assert "Nice=5" in preview.files["20-install.conf"]
+    assert "[beat]" not in preview.files["shop.ini"]  # the note says to add it
 
 
 @pytest.mark.parametrize(
