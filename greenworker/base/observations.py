@@ -97,12 +97,18 @@ class Caught(NamedTuple):
     failure: str = ""  # see ``host_failures``
 
 
+class ReceiverFailed(NamedTuple):
+    """A receiver of one of the run's signals has raised, which does not fail the run. ``text`` names both."""
+
+    text: str
+
+
 class ResultAwaited(NamedTuple):
     """The run has begun to wait for the result of another task."""
 
 
 CallObservation = Connecting | CallStarted | CallEnded | BodyEnded
-Observation = CallObservation | MailTime | SshLogin | LockTime | Swallowed | Caught | ResultAwaited
+Observation = CallObservation | MailTime | SshLogin | LockTime | Swallowed | Caught | ReceiverFailed | ResultAwaited
 Report = Callable[[Observation], None]
 
 

@@ -24,6 +24,7 @@ class Tally:
     caught: int = 0
     for_customer: int = 0  # errors for one account or host, which do not make a run bad
     sign: str = ""  # an error that suggests a shared client
+    receiver_errors: Mapping[str, int] = field(default_factory=dict)  # of signals, by "NAME raised EXCEPTION"
 
 
 @record

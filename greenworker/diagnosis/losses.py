@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from greenworker.base.patterns import matching, pattern_for
 from greenworker.diagnosis.costs import BUSY_RUNS
 from greenworker.diagnosis.model import (
+    MAX_NAMES,
     MIN_BURSTS,
     OK,
     ONE_BURST,
@@ -138,6 +139,15 @@ def check_losses(found: Deployment) -> Iterator[Finding]:
             runs = f"{task.for_customer:,} of {task.runs['all']:,} runs of {task.name}"
             text = f"{runs} got an error for one account or host"
             yield Finding(WARNING, "losses", text, "look in the log for a revoked key or a customer's broken address")
+
+
+def check_receivers(found: Deployment) -> Iterator[Finding]:
+    """Find the receivers of signals that fail. A run goes on without them, and only the log shows it."""
+    tallies = [task.tally for _, task in found.task_facts() if task.tally]
+    for error, count in _total(tally.receiver_errors for tally in tallies).most_common(MAX_NAMES):
+        runs = sum(tally.runs["all"] for tally in tallies if error in tally.receiver_errors)
+        text = f"The signal receiver {error} {count:,} time(s) in {runs:,} runs, which went on without its work"
+        yield Finding(WARNING, "receivers", text, "correct the receiver; the log has its traceback")
 
 
 def _all_losses(found: Deployment) -> list[Losses]:

@@ -110,6 +110,7 @@ RULES = (
     ),
     Rule(losses.check_losses),
     Rule(losses.check_locks),
+    Rule(losses.check_receivers),
 )
 
 

@@ -19,9 +19,10 @@ from contextvars import ContextVar
 from time import monotonic, thread_time
 from typing import Any
 
-from greenlet import getcurrent, gettrace, settrace
+from greenlet import getcurrent
 
 from greenworker.green.base import Backend
+from greenworker.green.switches import switches
 
 MIN_BLOCK = 0.03  # seconds; shorter ones do not count
 SATURATED = 0.8  # the event loop counts as saturated if ``busy_time`` grows by this share of the time
@@ -94,7 +95,7 @@ class HubBlockTimer(BlockTimer):
         self._usage = resource.getrusage(resource.RUSAGE_SELF)  # of all threads: a library may compute in its own
         self._recent: deque[tuple[float, float]] = deque(maxlen=RECENT_BLOCKS)  # end and duration of each block
         self._get_ident = backend.original("_thread", "get_ident")
-        self._thread = self._other = None
+        self._thread = None
         self._since = 0.0  # monotonic time of the last switch
         self._collecting_since = 0.0  # CPU time at the start of a collection
         self._check_at = float("inf")  # reading the CPU wait takes 10 us, so it is only done every MIN_BLOCK
@@ -105,15 +106,14 @@ class HubBlockTimer(BlockTimer):
         self._thread, self._cpu_wait = self._get_ident(), cpu_wait()
         self._since = self._check_at = monotonic()
         self._sampled_cpu = thread_time()
-        self._other = settrace(self._on_switch)  # a profiler's, perhaps
+        switches.add(self._on_switch, first=True)
         gc.callbacks.append(self._on_collection)
         sys.meta_path.insert(0, self)
 
     def stop(self) -> None:
         if self._thread is not None:
             self._thread, self._check_at = None, float("inf")
-            if gettrace() == self._on_switch:  # otherwise a later trace function calls this one, which is now inert
-                settrace(self._other)
+            switches.remove(self._on_switch)
             gc.callbacks.remove(self._on_collection)
             sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self]
 
@@ -133,8 +133,11 @@ class HubBlockTimer(BlockTimer):
 
     def find_spec(self, *args: Any) -> None:
         """Act as an import hook that finds nothing. It splits an import into its modules, each too short to count."""
-        if self._get_ident() == self._thread:
+        if self.is_own_thread():
             self.lap()
+
+    def is_own_thread(self) -> bool:
+        return bool(self._get_ident() == self._thread)
 
     def _on_collection(self, phase: str, info: dict[str, int]) -> None:
         """Leave out a collection's CPU time. What it waits for a CPU is subtracted with all other such waits."""
@@ -143,16 +146,14 @@ class HubBlockTimer(BlockTimer):
         else:
             self._since += thread_time() - self._collecting_since
 
-    def _on_switch(self, event: str, greenlets: tuple[Any, Any]) -> None:
+    def _on_switch(self, origin: Any, target: Any) -> None:
         now = monotonic()
         if now > self._check_at:
-            self._check(greenlets[0], now)
+            self._check(origin, now)
         self._since = now
         if self.on_lap is not None:
-            context = greenlets[0].gr_context
+            context = origin.gr_context
             self.on_lap(None if context is None else context.get(self._owner))
-        if self._other is not None:
-            self._other(event, greenlets)
 
     def _check(self, greenlet: Any, now: float) -> None:
         before, self._cpu_wait, self._check_at = self._cpu_wait, cpu_wait(), now + MIN_BLOCK
@@ -207,8 +208,8 @@ class OtherThreads:
 
 def call_uncounted(function: Callable[[], Any]) -> Any:
     """Return ``function()``, and do not count its time as a block."""
-    timer = getattr(gettrace(), "__self__", None)  # each thread has its own trace function
-    if not isinstance(timer, HubBlockTimer):
+    timer = getattr(switches.first, "__self__", None)
+    if not isinstance(timer, HubBlockTimer) or not timer.is_own_thread():
         return function()
     timer.lap()
     try:

@@ -20,10 +20,11 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from greenlet import getcurrent, greenlet, settrace
+from greenlet import getcurrent, greenlet
 
 from greenworker.green.base import Backend
 from greenworker.green.hub_process import HUB_PROCESS
+from greenworker.green.switches import switches
 from greenworker.green.unpatching import is_undone, referrers
 
 READ, WRITE = 1, 2  # libev's events
@@ -179,16 +180,15 @@ class MainInterrupter:
         self._main = self._active = getcurrent()  # the second is the one of its greenlets that ran last
         self._hub = backend.hub() if backend.green else None
         self._caller = backend.make_caller() if backend.green else None
-        self._other_trace = settrace(self._on_switch) if backend.green else None
+        if backend.green:
+            switches.add(self._on_switch)
 
-    def _on_switch(self, event: str, greenlets: tuple[Any, Any]) -> None:
-        ancestor = target = greenlets[1]
+    def _on_switch(self, origin: Any, target: Any) -> None:
+        ancestor = target
         while ancestor is not None and ancestor is not self._hub and ancestor is not self._main:
             ancestor = ancestor.parent
         if ancestor is self._main:  # green threads descend from the hub
             self._active = target
-        if self._other_trace is not None:
-            self._other_trace(event, greenlets)
 
     def throw(self, exc: BaseException, admit: Callable[[], bool]) -> None:
         """Raise ``exc`` now, or from the hub if the greenlet is waiting, provided that ``admit()`` is true then."""

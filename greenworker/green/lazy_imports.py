@@ -11,26 +11,24 @@ import builtins
 import gc
 from typing import Any
 
-from greenlet import settrace
+from greenworker.green.switches import switches
 
 
 def separate_lazy_imports() -> None:
-    """Call once in the hub's thread, before other trace functions are set. Do nothing if Python has no such set."""
+    """Call once in the hub's thread. Do nothing if Python has no such set."""
     resolving = _find_resolving()
     if resolving is None:
         return
     saved: dict[Any, set[object]] = {}
 
-    def on_switch(event: str, greenlets: tuple[Any, Any]) -> None:
+    def on_switch(left: Any, entered: Any) -> None:
         if resolving:
-            saved[greenlets[0]] = resolving.copy()
+            saved[left] = resolving.copy()
             resolving.clear()
         if saved:
-            resolving.update(saved.pop(greenlets[1], ()))
-        if previous is not None:
-            previous(event, greenlets)
+            resolving.update(saved.pop(entered, ()))
 
-    previous = settrace(on_switch)
+    switches.add(on_switch)
 
 
 def _find_resolving() -> set[object] | None:

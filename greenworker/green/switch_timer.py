@@ -16,12 +16,11 @@ from collections.abc import Callable
 from time import monotonic, thread_time
 from typing import Any
 
-from greenlet import gettrace, settrace
-
 from greenworker.base.current import CURRENT
 from greenworker.base.stopwatch import MIN_CORE_WAIT, Stopwatch
 from greenworker.green.base import Backend
 from greenworker.green.block_timer import CoreWait
+from greenworker.green.switches import switches
 
 CORE_WAIT_AGE = 0.05  # seconds after which a wait for a CPU that no run has claimed is forgotten
 MIN_POLL_WAIT = 0.0005  # seconds; a poll that returns sooner after the last switch counts as not having waited
@@ -33,7 +32,6 @@ class SwitchTimer:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._is_started = False
-        self._other: Callable[[str, Any], object] | None = None  # the trace function that was there before
         self._stop_polls: Callable[[], None] | None = None
         self._computing: Stopwatch | None = None
         self._core_wait = CoreWait()
@@ -45,18 +43,17 @@ class SwitchTimer:
         self._ready_at = math.inf  # for all earlier waits
 
     def start(self) -> None:
-        """Start timing. Call this before the block timer starts, which has to be the thread's last trace function."""
+        """Start timing."""
         if self._backend.green and not self._is_started:
             self._is_started = True
             self._switched_at = self._polled_at = monotonic()
-            self._other = settrace(self._on_switch)
+            switches.add(self._on_switch)
             self._stop_polls = self._backend.after_each_poll(self._on_poll)
 
     def stop(self) -> None:
         """Stop timing. Idempotent."""
         self._is_started = False
-        if gettrace() == self._on_switch:  # otherwise a later trace function goes on calling it, which does no harm
-            settrace(self._other)
+        switches.remove(self._on_switch)
         if self._stop_polls is not None:
             self._stop_polls()
             self._stop_polls = None
@@ -78,7 +75,7 @@ class SwitchTimer:
             self._forget_at = now + CORE_WAIT_AGE
             self._core_wait.take(0.0)
 
-    def _on_switch(self, event: str, greenlets: tuple[Any, Any]) -> None:
+    def _on_switch(self, origin: Any, target: Any) -> None:
         """Runs in the greenlet that was switched to, and so in its context."""
         now = self._switched_at = monotonic()
         left = self._computing
@@ -100,5 +97,3 @@ class SwitchTimer:
             ready_at = entered.suspended_at if entered.suspended_at >= self._unseen_since else self._ready_at
             if now > ready_at:
                 entered.loop += now - ready_at
-        if self._other is not None:
-            self._other(event, greenlets)

@@ -12,7 +12,7 @@ from greenworker.adaptive.database import DatabaseLimit
 from greenworker.adaptive.policy import SUCCESS, ConcurrencyPolicy, Observed, Verdict
 from greenworker.adaptive.task_state import TaskState
 from greenworker.base.clock import Clock
-from greenworker.base.observations import Observation, ResultAwaited
+from greenworker.base.observations import Observation, ReceiverFailed, ResultAwaited
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, TimedOut
 from greenworker.execution.request import Request
@@ -247,6 +247,9 @@ class Statistics(Middleware):
                 continue
             if isinstance(seen, ResultAwaited):
                 run.stats.awaits_results = RESULT_MEMORY + run.stats.task.running
+                continue
+            if isinstance(seen, ReceiverFailed):
+                run.stats.tally.add_receiver_error(seen.text)
                 continue
             if run.observed is None:
                 run.observed = Observed()

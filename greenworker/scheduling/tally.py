@@ -50,6 +50,7 @@ class RunTally:
         self._for_customer = 0
         self._errors: Counter[str] = Counter()
         self._sign = ""  # of sharing
+        self._receiver_errors: Counter[str] = Counter()
 
     def add_bad(self, symptom: Symptom, *, in_child: bool, is_above: bool, is_customers: bool = False) -> bool:
         """Count a run, and return whether it is a bad one."""
@@ -72,6 +73,11 @@ class RunTally:
         self._caught += 1
         return self.add_bad(symptom, in_child=in_child, is_above=is_above, is_customers=observed.has_customer_error)
 
+    def add_receiver_error(self, text: str) -> None:
+        """Count the error of a signal's receiver. It says nothing about the task, and so makes no run bad."""
+        if text in self._receiver_errors or len(self._receiver_errors) < MAX_KINDS:
+            self._receiver_errors[text] += 1
+
     def describe(self) -> dict[str, Any]:
         counts = {"runs": _by_condition(self.runs), "bad": _by_condition(self._bad)}
         return {
@@ -82,6 +88,7 @@ class RunTally:
             "for_customer": self._for_customer,
             "errors": dict(self._errors),
             "sign": self._sign,
+            "receiver_errors": dict(self._receiver_errors),
         }
 
 

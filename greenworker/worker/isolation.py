@@ -30,6 +30,7 @@ from greenworker.green.direct_use import watch_direct_use
 from greenworker.integrations.django.release import uses_django
 from greenworker.isolation.children.allowance import ChildAllowance
 from greenworker.isolation.children.fork_server import ForkServer
+from greenworker.isolation.children.plan import has_child_per_slot, plan_children
 from greenworker.isolation.placement.decisions import Setup
 from greenworker.isolation.placement.footprints import RunningCode
 from greenworker.isolation.placement.modes import first_verdict, has_own_isolation, isolation_modes
@@ -38,7 +39,7 @@ from greenworker.isolation.placement.verdict_file import VerdictFile, from_rows
 from greenworker.isolation.placement.verdicts import Cause, Verdict
 from greenworker.pool.base import Pool
 from greenworker.scheduling.stats import Statistics
-from greenworker.settings.baseline import MAX_PREFORK_CONCURRENCY, Baseline, has_fixed_concurrency, has_one_slot
+from greenworker.settings.baseline import Baseline, has_fixed_concurrency, has_one_slot
 from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import AUTO, GREEN, PROCESS
@@ -61,10 +62,8 @@ if TYPE_CHECKING:  # imported where they are used, because a worker with only gr
 logger = logging.getLogger(__name__)
 
 TOPIC = "verdicts"  # in the LearnedStore
-CHILDREN_PER_CPU = 4
 KEPT_CHILDREN = 1  # beside green tasks
 MIN_SPREAD_CPUS = 1.5  # with a smaller quota, children would mostly get the event loop throttled
-CONNECTION_SHARE = 0.75  # of [worker] database_connections that children may take by default
 UNSEEN = (Cause.NEW, Cause.BEGINS_GREEN, Cause.RUNS_OTHER_TASKS)  # not worth listing until the name has run
 # The maps by task name in ``inspect isolation --json``, and the field of TaskFacts that each has
 RELEASED_MAPS = {
@@ -103,10 +102,16 @@ class Isolation:
         # Projects assign GPUs and ports by the index, so children get the ones that they would have in prefork.
         children_come_first = baseline.is_prefork and self.needs_server and settings.task.isolation != GREEN
         self.own_index = baseline.processes if children_come_first else 0
-        self._has_child_per_slot = _has_child_per_slot(settings, baseline)
-        self._prefork_children = _prefork_children(settings, baseline)
+        self._has_child_per_slot = has_child_per_slot(settings, baseline)
+        self._plan = plan_children(
+            settings,
+            baseline,
+            cores=cpu_count(),
+            uses_django=uses_django(),
+            starts_in_children=self._starts_in_children,
+        )
         if not self.in_worker and not has_fixed_concurrency(settings):
-            slots = self._prefork_children or _max_children(settings)
+            slots = self._plan.most
             if isinstance(settings.worker.concurrency, AutoSlots) and settings.worker.children is None:
                 slots = AutoSlots(slots)
             elif settings.worker.children is None:  # the threads pool has a smaller default
@@ -361,28 +366,26 @@ class Isolation:
         from greenworker.isolation.children.limits import ChildLimits
         from greenworker.isolation.children.sizes import ChildSizes
 
-        settings = self.settings
-        baseline = _baseline_children(settings, self._baseline)
-        limits = partial(ChildLimits, baseline=baseline)
-        children = _max_children(settings)
-        if settings.worker.children is not None:
-            return limits(lambda: children, None)
-        if self._has_child_per_slot:
-            return limits(lambda: pool.size, None)  # which autoscaling and pool_grow change
-        cpus = _share(cpu_count(), settings)
-        if self._baseline.is_prefork:
-            # A real project's child takes 50 MiB or more, and a host that ran prefork may not have that to spare.
-            limits = partial(limits, sizes=ChildSizes(baseline), keeps_to_baseline=not self._baseline.is_given)
-        if not (self._prefork_children or self._starts_in_children):
-            return limits(lambda: children, cpus)
+        plan = self._plan
+        allowance = None if plan.assured is None else self._allowance(plan.assured)
+
+        def children() -> int:
+            if allowance is not None:
+                return allowance.children()
+            return pool.size if plan.follows_slots else plan.most
+
+        # A real project's child takes 50 MiB or more, and a host that ran prefork may not have that to spare.
+        watches_sizes = self._baseline.is_prefork and plan.computing is not None
+        sizes = ChildSizes(plan.baseline) if watches_sizes else None
+        return ChildLimits(children, plan.computing, allowance, plan.baseline, sizes, plan.keeps_to_baseline)
+
+    def _allowance(self, assured: int) -> ChildAllowance:
         memory = TreeMemory(os.getpid())
-        budget = _memory_budget(settings)
-        if settings.worker_name:  # all named workers share one budget
+        budget = _memory_budget(self.settings)
+        if self.settings.worker_name:  # all named workers share one budget
             memory = TreeMemory(os.getppid())
-            budget = settings.worker.memory_budget or default_memory_budget()
-        least = min(cpus, baseline, children) if self._starts_in_children else children
-        allowance = ChildAllowance(least, self._prefork_children or children, budget, self.child_count, memory)
-        return limits(allowance.children, cpus, allowance)
+            budget = self.settings.worker.memory_budget or default_memory_budget()
+        return ChildAllowance(assured, self._plan.most, budget, self.child_count, memory)
 
     def watch_gevent_use(self, notify: Callable[[], None]) -> None:
         """Call ``notify`` whenever the project's code uses gevent or eventlet in this process, if that matters."""
@@ -390,10 +393,8 @@ class Isolation:
             watch_direct_use(self.settings.worker.pool, self.project.task_modules, notify)
 
     def child_connections(self) -> int:
-        """Return how many of ``database_connections`` the children take. Those that ``-c`` adds bring their own."""
-        if self._prefork_children:
-            return min(self.child_count(), _share(_connection_share(self.settings), self.settings))
-        return self.child_count()
+        """Return how many of ``database_connections`` the children take."""
+        return min(self.child_count(), self._plan.shared_connections or self.child_count())
 
     def child_count(self) -> int:
         """Return the number of child processes."""
@@ -565,56 +566,6 @@ def _has_batches(app: App) -> bool:
     return any(hasattr(getattr(task, "celery", None), "flush_every") for task in app.tasks.values())
 
 
-def _has_child_per_slot(settings: Settings, baseline: Baseline) -> bool:
-    if settings.task.isolation != PROCESS or not has_fixed_concurrency(settings):
-        return False
-    return baseline.is_prefork_sized or _has_explicit_processes(settings)
-
-
-def _has_explicit_processes(settings: Settings) -> bool:
-    """Return whether ``isolation = process`` has been set, so that even a large concurrency is meant for processes."""
-    is_implied = settings.celery_pool is not None and not settings.origin("task", "isolation").is_set_by_operator
-    return settings.task.isolation == PROCESS and not is_implied
-
-
-def _baseline_children(settings: Settings, baseline: Baseline) -> int:
-    """Return how many children may run at once, however large they are and however much they compute."""
-    if _has_explicit_processes(settings):
-        return baseline.concurrency
-    if baseline.is_prefork:
-        return baseline.processes
-    if baseline.is_prefork_sized and settings.worker.min_concurrency is not None:
-        return baseline.concurrency
-    return _share(cpu_count(), settings)
-
-
-def _max_children(settings: Settings) -> int:
-    default = CHILDREN_PER_CPU * cpu_count()
-    if uses_django():  # each child may hold a connection
-        default = min(default, _connection_share(settings))
-    return _share(settings.worker.children or default, settings)
-
-
-def _prefork_children(settings: Settings, baseline: Baseline) -> int:
-    """Return the number of children that the baseline allows, or 0 if that does not raise the default."""
-    worker = settings.worker
-    if worker.children is not None or _has_child_per_slot(settings, baseline):
-        return 0
-    children = baseline.concurrency if baseline.is_prefork_sized else _baseline_children(settings, baseline)
-    if baseline.is_prefork and baseline.is_given and settings.task.isolation == AUTO:  # a larger -c gets no fewer
-        children = max(children, min(baseline.concurrency, _share(MAX_PREFORK_CONCURRENCY, settings)))
-    if uses_django() and not settings.origin("worker", "database_connections").is_default:
-        children = min(children, _share(_connection_share(settings), settings))
-    return children if children > _max_children(settings) else 0
-
-
-def _connection_share(settings: Settings) -> int:
-    return int(CONNECTION_SHARE * settings.worker.database_connections)
-
-
 def _memory_budget(settings: Settings) -> int:
-    return _share(settings.worker.memory_budget or default_memory_budget(), settings)
-
-
-def _share(total: int, settings: Settings) -> int:
-    return max(1, total // (settings.worker.processes or 1))
+    """Return this process's share of the budget."""
+    return max(1, (settings.worker.memory_budget or default_memory_budget()) // (settings.worker.processes or 1))

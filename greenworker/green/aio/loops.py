@@ -32,8 +32,6 @@ from functools import partial, wraps
 from typing import Any, NamedTuple
 from weakref import ReferenceType, ref
 
-import greenlet
-
 from greenworker.base.current import CURRENT, for_current_task
 from greenworker.green import unpatching
 from greenworker.green.aio.hub_calls import HubCalls
@@ -44,6 +42,7 @@ from greenworker.green.base import Backend
 from greenworker.green.hub_process import HUB_PROCESS
 from greenworker.green.leftovers import instances_of
 from greenworker.green.shared import TIME_SLICE
+from greenworker.green.switches import switches
 from greenworker.green.task_runs import run_of_slot
 
 if sys.platform != "win32":
@@ -89,7 +88,7 @@ class StateSwitcher:
     """Saves and restores each greenlet's AsyncioState. There is one, for the thread whose hub runs the tasks.
 
     A loop's greenlet saves its own state when it waits. But a callback may call something that switches to the hub,
-    such as ``time.sleep``. ``greenlet.settrace`` catches those switches.
+    such as ``time.sleep``. ``green/switches`` reports those switches.
 
     ``waiting_loop`` is the greenlet of a loop that is waiting while another greenlet runs a coroutine step for it. If
     that step switches to the hub, the loop resumes in the meantime.
@@ -102,8 +101,6 @@ class StateSwitcher:
         self._find_hub = backend.hub
         self._saved: dict[Any, AsyncioState] = {}  # by greenlet, for those blocked inside a callback
         self._watching = False
-        self._previous_trace: Callable[[str, Any], object] | None = None  # the previously installed trace function
-        self._trace = self._on_switch  # bound once, so that it can be compared by identity
 
     def update_hub(self) -> None:
         """Look up the hub again. A forked process may have a new one, and must never switch to its parent's."""
@@ -114,13 +111,13 @@ class StateSwitcher:
         if not self._watching:
             self._watching = True
             self.hub = self._find_hub()
-            self._previous_trace = greenlet.settrace(self._trace)
+            switches.add(self._on_switch)
 
     def unwatch(self) -> None:
         """Stop tracing switches, unless a greenlet still needs its state restored. Call when no callbacks run."""
-        if self._watching and not self._saved and greenlet.gettrace() is self._trace:
+        if self._watching and not self._saved:
             self._watching = False
-            greenlet.settrace(self._previous_trace)
+            switches.remove(self._on_switch)
 
     def resume_waiting_loop(self, state: AsyncioState) -> None:
         """Schedule a switch to ``waiting_loop``, which will have ``state`` restored."""
@@ -128,10 +125,7 @@ class StateSwitcher:
         self._saved[waiting_loop] = state
         self.run_soon(waiting_loop.switch)
 
-    def _on_switch(self, event: str, greenlets: tuple[Any, Any]) -> None:
-        origin, target = greenlets
-        if self._previous_trace is not None:
-            self._previous_trace(event, greenlets)
+    def _on_switch(self, origin: Any, target: Any) -> None:
         if target is self.hub:
             state = AsyncioState.suspend()
             if state is None:

@@ -9,6 +9,7 @@ from typing import Any
 
 from greenworker.base.observations import (
     Caught,
+    ReceiverFailed,
     current_report,
     report_swallowed,
 )
@@ -21,6 +22,7 @@ from greenworker.integrations.calls.observer import (
 # Loggers whose errors say nothing about the run. Celery goes on after a signal's receiver has failed, and some projects
 # have one that always does. ``warnings.warn`` is about the code, even if it stands in an ``except`` block.
 IGNORED_LOGGERS = ("greenworker.", "celery.utils.dispatch.", "py.warnings")
+RECEIVER_LOGGERS = ("celery.utils.dispatch.signal", "greenworker.signals")  # the receiver is their first argument
 
 
 def _filter_record(original: Method, log: logging.Logger, /, record: logging.LogRecord) -> Any:
@@ -39,6 +41,10 @@ def _note_record(log: logging.Logger, record: logging.LogRecord) -> None:
             report(Caught(type(error).__name__, failure_in(error)))
         if level >= logging.ERROR:
             report_swallowed(is_retry=False)
+    elif level >= logging.ERROR and log.name in RECEIVER_LOGGERS and (report := current_report()) is not None:
+        receiver = record.args[0] if isinstance(record.args, tuple) else None
+        name = getattr(receiver, "__qualname__", type(receiver).__name__)
+        report(ReceiverFailed(f"{name} raised {type(sys.exception()).__name__}"))
 
 
 def install() -> None:

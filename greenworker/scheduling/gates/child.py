@@ -68,7 +68,7 @@ class ChildGate(Gate, Middleware):
         self._pool = pool
         self._limits = placement.limits
         self._candidates = placement.candidates
-        self.examiners = Examiners(pool, placement.candidates, placement.table, self._max_children)
+        self.examiners = Examiners(pool, placement.candidates, placement.table, self._most_with_examiners)
         self._head_starts = placement.head_starts
         self._profiles = placement.table.profiles
         self.names = placement.table.profiles
@@ -220,7 +220,7 @@ class ChildGate(Gate, Middleware):
         stats = self._statistics.by_name[name]
         return stats.waiting > 0 and stats.held_by(time.monotonic()) is CHILD
 
-    def _max_children(self) -> int:
+    def _most_with_examiners(self) -> int:
         """Return how many children there may be, including idle examiners."""
         limits = self._limits
         most = limits.baseline

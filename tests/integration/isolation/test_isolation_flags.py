@@ -8,8 +8,8 @@ import time
 import pytest
 
 from greenworker.base.resources import cpu_count
+from greenworker.isolation.children.plan import CHILDREN_PER_CPU
 from greenworker.isolation.children.pool import IDLE_TIMEOUT
-from greenworker.worker.isolation import CHILDREN_PER_CPU
 from tests.support.execution.isolation import BEGIN_GREEN, isolation_of, pids, shop
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene

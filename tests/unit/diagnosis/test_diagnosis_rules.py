@@ -163,10 +163,7 @@ def test_many_hosts_of_one_task_share_a_warning(count, named):
     lost = "so their work may be lost"
     assert texts == [
         *(f"The last {calls} calls of hook to {each} have failed (timeout)" for each in named),
-        *(
-            f"{calls} run(s) of hook succeeded although their call to {each} failed (timeout), {lost}"
-            for each in named
-        ),
+        *(f"{calls} run(s) of hook succeeded although their call to {each} failed (timeout), {lost}" for each in named),
     ]
 
 

@@ -1,0 +1,55 @@
+"""The one trace function through which the package hears of greenlet switches in the hub's thread.
+
+A thread has only one such function, so each user of ``greenlet.settrace`` has to call the one before it. Here that
+is done once, for profilers and APM agents.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from greenlet import gettrace, settrace
+
+# Called with the greenlet that was left and the one that was entered, in the context of the latter
+Listener = Callable[[Any, Any], None]
+
+
+class Switches:
+    """Calls its listeners at each switch, in the order in which they were added."""
+
+    def __init__(self) -> None:
+        self._listeners: tuple[Listener, ...] = ()  # replaced as a whole, because a listener may remove itself
+        self._trace: Callable[[str, Any], None] | None = None
+        self._previous: Callable[[str, Any], object] | None = None
+
+    @property
+    def first(self) -> Listener | None:
+        return self._listeners[0] if self._listeners else None
+
+    def add(self, listener: Listener, *, first: bool = False) -> None:
+        """Call ``listener`` from now on. With ``first``, call it before the others have taken any time."""
+        self._listeners = (listener, *self._listeners) if first else (*self._listeners, listener)
+        if self._trace is None or gettrace() is not self._trace:  # a later one need not call ours
+            self._install()
+
+    def remove(self, listener: Listener) -> None:
+        """Stop calling ``listener``. Idempotent."""
+        self._listeners = tuple([each for each in self._listeners if each != listener])
+        if not self._listeners and self._trace is not None and gettrace() is self._trace:
+            settrace(self._previous)
+            self._trace = None
+
+    def _install(self) -> None:
+        def trace(event: str, greenlets: tuple[Any, Any]) -> None:
+            if trace is self._trace:  # an earlier one of ours may still be in the chain
+                for listener in self._listeners:
+                    listener(*greenlets)
+            if previous is not None:
+                previous(event, greenlets)
+
+        self._trace = trace
+        self._previous = previous = settrace(trace)
+
+
+switches = Switches()
