@@ -135,7 +135,7 @@ class Placement(Middleware):
             self._count_run(request, profile, symptom)
         if child is None:
             if profile in self.head_starts.cold:
-                self.head_starts.on_end(profile, has_succeeded=_has_succeeded(request, outcome, symptom))
+                self.head_starts.on_end(profile, seconds, has_succeeded=_has_succeeded(request, outcome, symptom))
             self._after_green_run(request, profile, now)
         elif isinstance(child, ChildProcess):
             self._after_child_run(child, profile, has_succeeded=_has_succeeded(request, outcome, symptom))

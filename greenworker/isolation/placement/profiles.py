@@ -172,6 +172,7 @@ class Profile:
     name: str
     verdict: Verdict
     is_green: bool = field(init=False)  # the verdict's place, which each run needs several times
+    is_declared_safe: bool = field(init=False)  # its first verdict comes from --thread-safe or begins_green
     green_running: int = 0  # without those that hang
     green_ended: int = 0  # since it last went green
     has_been_busy: bool = False
@@ -186,6 +187,7 @@ class Profile:
 
     def __post_init__(self) -> None:
         self.is_green = self.verdict.place is Place.GREEN
+        self.is_declared_safe = self.verdict.cause is Cause.BEGINS_GREEN
 
     @property
     def typical_run(self) -> ChildRuns | Verdict:

@@ -53,7 +53,7 @@ def test_name_waits_ten_seconds_for_all_others_together():
 
 def test_success_ends_it():
     head_starts, profiles = begin(3, 3)
-    head_starts.on_end(profiles[0], has_succeeded=True)
+    head_starts.on_end(profiles[0], 0.1, has_succeeded=True)
     assert [wait(head_starts, each) for each in profiles] == [0, 0]
 
 
@@ -61,8 +61,38 @@ def test_after_a_failure_the_next_run_has_it_but_not_for_ever():
     head_starts, (profile,) = begin(None)
     waits = []
     for _ in range(3):
-        head_starts.on_end(profile, has_succeeded=False)
+        head_starts.on_end(profile, 0.1, has_succeeded=False)
         assert wait(head_starts, profile) == 0
         head_starts.on_start(profile, "next", 0.0)
         waits.append(wait(head_starts, profile))
     assert waits == [1, 1, 0]
+
+
+def run_alone(head_starts, profile, seconds):
+    """End the present run, start the next, and return how long the others wait for it."""
+    head_starts.on_end(profile, seconds, has_succeeded=True)
+    if profile in head_starts.cold:
+        head_starts.on_start(profile, "next", 0.0)
+    return wait(head_starts, profile)
+
+
+def test_only_a_run_of_about_the_usual_length_ends_it():
+    head_starts, (profile,) = begin(0, seconds=0.1)
+    assert [run_alone(head_starts, profile, each) for each in [0.001] * 10 + [0.06]] == [5] * 10 + [0]
+
+
+@pytest.mark.parametrize(("seconds", "runs"), [(0.25, 4), (0.0001, 100)])
+def test_it_ends_soon_if_all_runs_have_become_quick(seconds, runs):
+    head_starts, (profile,) = begin(0, seconds=2)
+    assert [run_alone(head_starts, profile, seconds) for _ in range(runs)] == [5] * (runs - 1) + [0]
+
+
+def test_thread_safe_names_take_no_turns_with_other_names():
+    first, second = (Profile(name, Verdict(Cause.BEGINS_GREEN)) for name in "ab")
+    examined = Profile("c", Verdict(Cause.EXAMINED))
+    first.verdict = second.verdict = examined.verdict  # as after a restart
+    head_starts = HeadStarts({each.name: each for each in (first, second, examined)})
+    head_starts.on_start(first, "first", 0.0)
+    assert [wait(head_starts, each) for each in (first, second, examined)] == [1, 0, 0]
+    head_starts.on_start(examined, "examined", 0.0)
+    assert wait(head_starts, second) == 0
