@@ -171,6 +171,10 @@ class Comparison:
         if may_block:
             self._on_wait(frame)
 
+    def is_shared(self, target: Any) -> bool:
+        """Return whether the snapshot has met an object, so that all runs can reach it."""
+        return self._snapshot.route_to(target) is not None
+
     def finish(self) -> Iterator[Suspicion]:
         """Compare once more after the run, yield what is suspicious, and remember it for the next run."""
         history = self._history
