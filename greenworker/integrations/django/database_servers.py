@@ -30,9 +30,11 @@ CONNECT_TIMEOUT = 5  # seconds
 
 # The server's, the role's and the database's limits, and the connections that count towards each. -1 means no limit.
 # A row of pg_stat_activity without a ``datid`` is a background process of the server, which takes no connection.
+# PostgreSQL has ``reserved_connections`` from version 16 on.
 LIMITS = """
     (
-        SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int,
+        SELECT current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
+                - coalesce(current_setting('reserved_connections', true)::int, 0),
             (SELECT count(*) FROM pg_stat_activity WHERE datid IS NOT NULL)
         UNION ALL SELECT rolconnlimit, (SELECT count(*) FROM pg_stat_activity WHERE usename = session_user)
             FROM pg_roles WHERE rolname = session_user

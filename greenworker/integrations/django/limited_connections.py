@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 import importlib
 import logging
-import re
 import sys
 import threading
 import time
@@ -29,6 +28,7 @@ from greenworker.integrations.django.database_pool import (
 )
 from greenworker.integrations.django.database_servers import DjangoHeadroom, is_behind_pooler, usable_connections
 from greenworker.integrations.django.permits import Permit
+from greenworker.integrations.drivers.full_server import is_server_full
 
 # The mixins get their real base class at run time. Any lets the type checker accept the attributes that Django adds.
 if TYPE_CHECKING:
@@ -41,11 +41,6 @@ logger = logging.getLogger("greenworker.middleware.django_connections")  # Users
 CHILD_RETRY_DELAY = 0.5  # seconds; the server starts a process for each attempt
 SHARING_IS_OFF = "share_database_connections = no"  # why an UnsharedConnection keeps its session
 POOL_OPTIONS = ("pool", "MAX_CONNS", "REUSE_CONNS")  # the OPTIONS that configure a project's own pool
-# We match the message because a failure to connect has no error code: https://github.com/psycopg/psycopg/issues/1188
-TOO_MANY_CONNECTIONS = re.compile(
-    "too many (clients|connections)|remaining connection slots|max_user_connections|no more connections allowed",
-    re.IGNORECASE,
-)
 
 
 def retry_refused_connections(
@@ -90,7 +85,7 @@ def retry_refused_connections(
 def _is_server_full(connection: Any, error: BaseException) -> bool:
     """Return whether a Django connection has got no session because the server is full."""
     has_no_session = connection.connection is None  # With a session, the error came from later code, as in a receiver.
-    return has_no_session and bool(TOO_MANY_CONNECTIONS.search(str(error)))
+    return has_no_session and is_server_full(error)
 
 
 class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
@@ -130,9 +125,9 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
                 pool.note_served(database)
                 return
             except BaseException as exc:  # Even a task that is killed here has to release its permit.
-                is_server_full = _is_server_full(self, exc)
+                was_refused = _is_server_full(self, exc)
                 self.discard_session()
-                if not is_server_full or time.monotonic() >= deadline:
+                if not was_refused or time.monotonic() >= deadline:
                     raise
                 is_worth_retrying = pool.back_off(self._permit, server, database, began)
                 if not is_worth_retrying:

@@ -32,7 +32,7 @@ from greenworker.base.shared_times import SharedTimes
 from greenworker.green.task_runs import reported_wait
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.django.database_pool import RETRY_DELAY, WAIT_TIMEOUT, warn_from_thread
-from greenworker.integrations.django.limited_connections import TOO_MANY_CONNECTIONS
+from greenworker.integrations.drivers.full_server import is_server_full
 
 logger = logging.getLogger(__name__)
 
@@ -170,7 +170,7 @@ class RefusalGuard:
 
     def _should_retry(self, server: str, error: Exception) -> bool:
         """Record a refusal, if ``error`` is one, and return whether a connection may become free."""
-        if not TOO_MANY_CONNECTIONS.search(str(error)):
+        if not is_server_full(error):
             return False
         times = self._times
         if times.since(REFUSAL, server) > RELEASE_TIMEOUT:  # only once, or each task of a backlog would wait in turn
