@@ -7,7 +7,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from dataclasses import replace
@@ -184,6 +184,8 @@ class FlaskTaskContexts:
     Many projects call ``app.app_context().push()`` in the worker's entry module. That works with Celery's prefork pool,
     which runs tasks sequentially in the thread that imported the project. Concurrent tasks must not share a context:
     Flask-SQLAlchemy keeps one session per context and releases its connection when the context is popped.
+
+    The context is pushed before the project's receivers of task_prerun, and popped after those of task_postrun.
     """
 
     def __init__(self) -> None:
@@ -200,14 +202,24 @@ class FlaskTaskContexts:
             self._app = flask.current_app._get_current_object()
             signals.task_prerun.connect(self._push, weak=False)
             signals.task_postrun.connect(self._pop, weak=False)
+            _reorder(signals.task_prerun, key=lambda receiver: receiver != self._push)
 
     def _push(self, task_id: str, **kwargs: Any) -> None:
         if not sys.modules["flask"].has_app_context():  # otherwise this task was called by another task
             context = self._app.app_context()
             context.push()
             self._pushed[task_id] = context
+            _, last_receiver = signals.task_postrun.receivers[-1]
+            if last_receiver != self._pop:  # a module that was imported later has connected one
+                _reorder(signals.task_postrun, key=lambda receiver: receiver == self._pop)
 
     def _pop(self, task_id: str, **kwargs: Any) -> None:
         context = self._pushed.pop(task_id, None)
         if context is not None:
             context.pop()
+
+
+def _reorder(signal: Any, key: Callable[[Any], bool]) -> None:
+    """Move the receivers for which ``key`` is true to the end. Celery calls them in the order of their connection."""
+    with signal.lock:
+        signal.receivers[:] = sorted(signal.receivers, key=lambda entry: key(entry[1]))

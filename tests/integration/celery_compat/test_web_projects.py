@@ -20,6 +20,9 @@ from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_client import celery_client
 from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.integrations.django_project import SHARED, django_environ, server
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.scene import OpenScene
 from tests.support.servers.postgres import Postgres
 from tests.support.worker import REPOSITORY, Worker, imported_ini
 
@@ -126,3 +129,27 @@ def test_flask_tasks_have_sessions_of_their_own(
         results = send(client, "store.tasks.add_item", 100)
         assert results.join(timeout=40.0) == [[number] for number in range(100)]
     assert server.execute("SELECT count(*) FROM item") == [(50,)]
+
+
+@pytest.mark.full
+def test_flask_receivers_have_the_pushed_context(open_scene: OpenScene, server: Postgres) -> None:
+    scene = open_scene("redis", results="redis")
+    (scene.folder / "receivers.py").write_text(load_program("libraries/flask_receivers"))
+    environ = {
+        "PYTHONPATH": os.pathsep.join(map(str, (FLASK, scene.folder, REPOSITORY))),
+        "DATABASE_URL": server.url("postgresql+psycopg"),
+        "BROKER_URL": scene.url,
+        "RESULT_URL": scene.results_url,
+    }
+    places = []
+    with scene.worker(app="celery_worker", arguments=["-I", "receivers"], environ=environ) as worker:
+
+        def has_run_green() -> bool:
+            places.extend(map(scene.outcome, scene.send("receivers.wait", count=30)))
+            return places.count(worker.pid) >= 30
+
+        wait_until(has_run_green, 90)
+        assert worker.stop() == 0
+    assert "Traceback" not in worker.output
+    assert len(scene.ids("before")) == len(scene.ids("after")) == len(places)
+    assert len(scene.ids("late")) == places.count(worker.pid)
