@@ -18,7 +18,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 from celery.app import backends
 
@@ -280,11 +280,35 @@ def results_url(celery: Any) -> str | None:
     if not given or given == "disabled":
         return None
     url = given if isinstance(given, str) else f"{given.__module__}.{given.__qualname__}"
-    if "://" not in url:
+    if url == "redis":  # with any URL, Celery ignores redis_db
+        url = f"redis:///{celery.conf.redis_db or 0}"
+    elif "://" not in url:
         url = f"{url.replace(':', '.')}://"  # a backend name such as django-db
-    if scheme_of(url) in {"rediss", SENTINEL}:
-        return f"celery+{url}"  # only Celery's backend can connect, since it has its own TLS and sentinel options
+    needs_celery = scheme_of(url) in {"rediss", SENTINEL}
+    if scheme_of(url) == "redis":
+        url = _with_redis_settings(url, celery.conf)
+        needs_celery = bool(celery.conf.redis_backend_use_ssl or celery.conf.get("redis_backend_credential_provider"))
+    if needs_celery:
+        return f"celery+{url}"  # only Celery's backend can connect, since it has its own options for TLS and the login
     return url
+
+
+def _with_redis_settings(url: str, conf: Any) -> str:
+    """Fill in what a result backend's URL lacks from ``redis_host`` and the like, as Celery does."""
+    if not (conf.redis_host or conf.redis_port or conf.get("redis_username") or conf.redis_password):
+        return url.replace("redis:///", "redis://localhost/", 1)
+    try:
+        parts = urlsplit(url)
+        port = parts.port or conf.redis_port or 6379
+    except ValueError:  # Celery's backend reports that
+        return url
+    host = parts.hostname or conf.redis_host or "localhost"
+    if ":" in host:
+        host = f"[{host}]"
+    user = parts.username or quote(conf.get("redis_username") or "", safe="")
+    password = parts.password or quote(conf.redis_password or "", safe="")
+    login = f"{user}:{password}@" if user or password else ""
+    return parts._replace(netloc=f"{login}{host}:{port}").geturl()
 
 
 # --- operator overrides

@@ -43,6 +43,9 @@ def _no_urls_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name)
 
 
+LOGIN = ("host", "port", "db", "username", "password")
+
+
 def project(**settings: Any) -> Celery:
     app = Celery("proj", set_as_current=False)
     app.conf.update(settings)
@@ -390,3 +393,24 @@ def test_project_listing_shows_effect_of_each_setting() -> None:
 
 def test_autoscale_comes_from_operator_settings() -> None:
     assert merged(project(), environ={"GREENWORKER_WORKER_AUTOSCALE": "9,3"}).worker.autoscale == SlotRange(9, 3)
+
+
+@pytest.mark.parametrize(
+    ("backend", "settings", "url"),
+    [
+        ("redis", {}, "redis://localhost/0"),
+        ("redis", {"redis_port": 7000, "redis_db": 2}, "redis://localhost:7000/2"),
+        ("redis", {"redis_host": "::1", "redis_password": "p@ss/"}, "redis://:p%40ss%2F@[::1]:6379/0"),
+        ("redis://", {"redis_host": "cache", "redis_db": 2}, "redis://cache:6379"),
+        ("redis://h/1", {"redis_host": "x", "redis_username": "u", "redis_password": "p"}, "redis://u:p@h:6379/1"),
+        ("redis://:a%40@h:1/1", {"redis_port": 2, "redis_password": "p"}, "redis://:a%40@h:1/1"),
+        ("redis://h/1", {"redis_backend_use_ssl": {"ssl_cert_reqs": "required"}}, "celery+redis://h/1"),
+    ],
+)
+def test_results_url_names_the_redis_that_celery_uses(backend: str, settings: dict[str, Any], url: str) -> None:
+    app = project(result_backend=backend, **settings)
+    assert merged(app).results.url == url
+    if not url.startswith("celery+"):
+        used = app.backend.connparams
+        named = project(result_backend=url).backend.connparams
+        assert [used.get(key) for key in LOGIN] == [named.get(key) for key in LOGIN]
