@@ -384,15 +384,14 @@ class Names:
 
 @record
 class Lines:
-    """One item on each line, which may contain spaces and commas, but nothing that matches ``mistake``."""
+    """One item on each line, which may contain spaces and commas."""
 
     metavar: str
     expected: str
-    mistake: str
     multiline: bool = True
 
     def parse(self, text: str) -> tuple[str, ...]:
-        if not text.strip() or re.search(self.mistake, text, re.MULTILINE):
+        if not text.strip():
             raise ValueError(self.expected)
         return tuple(line.strip() for line in text.splitlines() if line.strip())
 

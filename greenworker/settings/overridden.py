@@ -5,12 +5,15 @@ These are warnings, because such a service may be running already. Each names a 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 from greenworker.settings.model import Settings, SettingsWarning
 from greenworker.settings.named_workers import KEYS
 from greenworker.settings.table import ROW_BY_NAME
+
+NO_PLACE = re.compile(r"^[^[(]*[,*]|,$|^\S+\.py:\d+| at \S+:\d+")  # a list, a wildcard, or a file and line
 
 
 def find_warnings(shared: Settings, workers: Sequence[Settings]) -> Iterator[SettingsWarning]:
@@ -24,6 +27,10 @@ def find_warnings(shared: Settings, workers: Sequence[Settings]) -> Iterator[Set
         yield from _overridden(shared, own)
     for own in workers or [shared]:
         yield from _misleading(own)
+    for place in filter(NO_PLACE.search, shared.worker.shared_places):
+        text = f"{place} in shared_places ({shared.origin('worker', 'shared_places')}) matches no finding"
+        fix = "write one place on each line, such as shop.api.session.headers, without wildcards, files or line numbers"
+        yield SettingsWarning(text, fix)
 
 
 def covered_queues(shared: Settings) -> frozenset[str]:

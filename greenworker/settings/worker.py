@@ -144,7 +144,6 @@ class WorkerSettings:
         Lines(
             "PLACE",
             "one place on each line, such as shop.api.session.headers, without wildcards, files or line numbers",
-            mistake=r"^[^[(\n]*[,*]|,\s*$|^\S+\.py:\d+| at \S+:\d+",
         ),
         "Places that tasks are meant to share, such as a token that they refresh, one on each line and as a finding "
         "prints them. A change there, or in anything below, is no finding.",

@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from greenworker import App
-from greenworker.errors import SettingsError
 from greenworker.isolation.placement.modes import isolation_modes
 from greenworker.settings import load_settings
 
@@ -21,11 +20,12 @@ def test_a_section_overrides_the_option_which_overrides_the_default(tmp_path: Pa
         app.task(name="typo", isolation="fork")(lambda: None)
 
 
-@pytest.mark.parametrize("place", ["a.b, c.d", "shop.*", "api.headers['Token'] at /srv/api.py:58"])
-def test_shared_place_that_no_finding_could_match_is_refused(tmp_path: Path, place: str) -> None:
+@pytest.mark.parametrize("place", ["a.b, c.d", "shop.*", "shop/tasks.py:12", "api.headers['Token'] at /srv/api.py:58"])
+def test_shared_place_that_no_finding_could_match_is_a_warning(tmp_path: Path, place: str) -> None:
     path = tmp_path / "shop.ini"
     path.write_text(valid := "[worker]\nshared_places =\n  api.table['a, *']\n  chdir()\n")
     assert load_settings(config_files=[path], environ={}).worker.shared_places == ("api.table['a, *']", "chdir()")
     path.write_text(f"{valid}  {place}\n")
-    with pytest.raises(SettingsError, match="one place on each line"):
-        load_settings(config_files=[path], environ={})
+    (warning,) = load_settings(config_files=[path], environ={}).warnings
+    assert warning.text.startswith(f"{place} in shared_places ({path}")
+    assert "one place on each line" in warning.fix
