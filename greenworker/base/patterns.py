@@ -23,6 +23,11 @@ def matching(names: Iterable[str], pattern: str) -> list[str]:
     return [name for name in names if matches(name, pattern)]
 
 
+def escape(name: str) -> str:
+    """Return the pattern with which the dashboard means only this name."""
+    return re.sub(r"[*?\[]", r"[\g<0>]", name)
+
+
 def pattern_for(name: str) -> str:
     """Return a pattern for only this name, which can be written in the header of a section."""
     escaped = _SPECIAL.sub(r"[\g<0>]", name)

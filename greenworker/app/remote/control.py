@@ -28,6 +28,7 @@ from greenworker.app.remote.generated import ControlMethods, InspectMethods
 from greenworker.app.remote.purge import Purge
 from greenworker.app.send.stale_locks import record_revoked
 from greenworker.app.services import connect, control_state_store, revoke_store
+from greenworker.base.patterns import escape
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.task_stores import RevokedTasks
 from greenworker.errors import BrokerError, UsageError
@@ -111,6 +112,10 @@ class Control(ControlMethods):
         accept = self.app.settings.broker.accept
         if (nodes or pattern) and (change := to_persisted(command, arguments or {})) and change.is_task_control:
             raise UsageError(f"{command} applies to all nodes, which share the waiting messages: omit the destination")
+        name = message.arguments.get("task_pattern") if command == "resume_task" else None
+        if isinstance(name, str) and escape(name) != name:
+            # The dashboard pauses report[daily] as report[[]daily]. That needs its own command, to be stored too.
+            self._send_to_all(Broadcast(command, {"task_pattern": escape(name)}))
         try:
             if not (nodes or pattern):
                 self._store(command, arguments or {})
@@ -131,6 +136,12 @@ class Control(ControlMethods):
                 if callback is not None:
                     callback(answer)
             return replies
+
+    def _send_to_all(self, message: Broadcast) -> None:
+        with contextlib.suppress(BrokerError):  # the caller's own command, which is stored next, reports that
+            self._store(message.command, message.arguments)
+        with self._connected() as connection:
+            send_command(connection, message, self.app.settings.broker.accept)
 
     def _store(self, command: str, arguments: Mapping[str, Any]) -> None:
         """Store a revoke, pause or limit on the broker, for nodes that start later."""

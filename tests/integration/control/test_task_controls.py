@@ -358,3 +358,15 @@ def test_demand_without_workers_includes_due_tasks(
 def test_pause_for_one_node_is_refused(open_scene: OpenScene) -> None:
     with pytest.raises(UsageError, match="applies to all nodes"):
         open_scene().client.control.pause_task(MAIL, destination=NODE)
+
+
+@pytest.mark.full
+def test_name_with_brackets_is_resumed_after_the_dashboard_has_paused_it(open_scene: OpenScene) -> None:
+    shop = Incident(open_scene("redis"))
+    shop.start()
+    shop.control("pause_task", "shop.report[[]daily]")
+    held = shop.scene.send("shop.report[daily]")
+    wait_until(lambda: sum(shop.paused().values()) == 1)
+    assert shop.cli("control", "resume_task", "shop.report[daily]") == 0
+    shop.wait_seen("end", held)
+    assert not shop.paused(), "the broker has the pause for workers that start later"
