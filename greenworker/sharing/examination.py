@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
+from types import FrameType
 from typing import Any, NamedTuple
 
 from greenworker.base.current import current_run
@@ -14,6 +15,7 @@ from greenworker.sharing.comparison import Comparison, Suspicion
 from greenworker.sharing.environment import EnvironmentWatch
 from greenworker.sharing.hazards import Hazard, Hazards, is_cleared
 from greenworker.sharing.history import TaskHistory
+from greenworker.sharing.own_connections import is_direct_connection
 from greenworker.sharing.rules import WatchedRun
 from greenworker.sharing.sessions import check_session
 from greenworker.sharing.source import ProjectCode
@@ -135,7 +137,7 @@ class ComparedRun:
             self._safely(comparison.take_snapshot)
         stop_following = follow_calls(
             on_function=partial(self._safely, comparison.on_function),
-            on_call=partial(self._safely, comparison.on_call),
+            on_call=partial(self._safely, self._on_call, comparison),
             max_calls=MAX_CALLS_AFTER_CLEAN_RUN if history.last_run_was_clean else MAX_CALLS,
         )
         try:
@@ -149,6 +151,12 @@ class ComparedRun:
             self._safely(self._collect_suspicions, comparison)
             if not self._is_reliable:
                 history.last_run_was_clean = False  # So the next run is examined in full.
+
+    def _on_call(self, comparison: Comparison, frame: FrameType, name: str, target: Any) -> None:
+        comparison.on_call(frame, name, target)
+        # A global connection is the comparison's business, and only a snapshot can tell which ones are global.
+        if name == "cursor" and self._is_reliable and not comparison.is_shared(target):
+            self._history.uses_direct_connection |= is_direct_connection(target, frame, self._watch.rules.project)
 
     def _collect_suspicions(self, comparison: Comparison) -> None:
         self._suspicions.extend(comparison.finish())

@@ -57,6 +57,8 @@ class TaskHistory:
         self.values_noted = 0  # in all snapshots together
         self.last_run_was_clean = False  # The last run was compared, and nothing is under suspicion.
 
+        self.uses_direct_connection = False  # set by ComparedRun: see ``own_connections``
+
     def add_function(self, frame: FrameType, project: ProjectCode) -> None:
         """Note that a run has entered the function of this frame."""
         code = frame.f_code
@@ -71,6 +73,8 @@ class TaskHistory:
         self.names_in_code.update(names)
         if project.owns(frame):
             self.project_modules.add(module)
+            # This leads a snapshot to the function and its class, which no code names in ``Feed.objects.fetch()``.
+            self.names_in_code.update(code.co_qualname.split("."))
             self.lowercase_project_names.update(map(str.lower, names))
 
     def read_names(self) -> set[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import inspect
 import linecache
 import re
@@ -10,6 +11,7 @@ import tokenize
 import zlib
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
+from importlib.machinery import all_suffixes
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import NamedTuple
@@ -125,14 +127,23 @@ def find_module(module: str) -> str | None:
     imported_file = getattr(sys.modules.get(module), "__file__", None)
     if imported_file:
         return str(imported_file)
-    # importlib's find_spec would import the parent packages, and so run the project's code.
+    # For a dotted name, find_spec would import the parent packages, and so run the project's code.
     package, *submodules = module.split(".")
     package_folders = getattr(sys.modules.get(package), "__path__", None)
     if not package_folders:  # The package has not been imported either, or it is a single file.
-        package_folders = [Path(entry, package) for entry in sys.path]
+        try:
+            spec = importlib.util.find_spec(package)  # An editable install may be known only to an import hook.
+        except (ImportError, ValueError):  # A hook refuses it, or it is a generated module.
+            return None
+        if spec is None:
+            return None
+        if not submodules:
+            return spec.origin
+        package_folders = spec.submodule_search_locations or []
     for folder in package_folders:
         stem = Path(folder, *submodules)
-        for path in (f"{stem}.py", f"{stem}/__init__.py"):
+        paths = [f"{start}{suffix}" for start in (stem / "__init__", stem) for suffix in all_suffixes()]
+        for path in paths:
             if Path(path).is_file():
                 return path
     return None

@@ -70,6 +70,7 @@ from greenworker.middleware.start_context import StartContext
 from greenworker.protocol.message import Limits, decode_task
 from greenworker.settings.named import AUTO
 from greenworker.sharing.examination import Examiner
+from greenworker.sharing.own_connections import has_pool
 from greenworker.signals import worker_process_init, worker_process_shutdown
 from greenworker.worker.controller import WorkController, freeze_and_trim_memory
 from greenworker.worker.execution import ordered_middleware
@@ -280,7 +281,8 @@ class ChildWorker:
         is_conclusive, hazards = self._examiner.result
         history = self._examiner.history(name)
         footprint = self._isolation.code.footprint_of(history.modules)
-        return Examined(is_conclusive, hazards, history.modules, footprint, history.read_names())
+        has_own_connection = history.uses_direct_connection and not has_pool(history.modules)
+        return Examined(is_conclusive, hazards, history.modules, footprint, history.read_names(), has_own_connection)
 
     @cached_property
     def _examiner(self) -> Examiner:

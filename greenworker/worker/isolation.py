@@ -12,6 +12,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from greenworker.app.app import App
+from greenworker.app.limits import limits_of
 from greenworker.base.clock import Timer
 from greenworker.base.resources import cpu_count, cpu_limit, default_memory_budget
 from greenworker.base.shared_flag import SharedFlag
@@ -30,7 +31,7 @@ from greenworker.isolation.children.fork_server import ForkServer
 from greenworker.isolation.placement.decisions import Setup
 from greenworker.isolation.placement.footprints import RunningCode
 from greenworker.isolation.placement.modes import first_verdict, has_own_isolation, isolation_modes
-from greenworker.isolation.placement.task_code import code_version, task_version
+from greenworker.isolation.placement.task_code import CallGraph, code_version, globals_versions, task_version
 from greenworker.isolation.placement.verdict_file import VerdictFile, from_rows
 from greenworker.isolation.placement.verdicts import Cause, Verdict
 from greenworker.pool.base import Pool
@@ -180,14 +181,26 @@ class Isolation:
         from greenworker.isolation.placement.table import Project, VerdictTable
 
         worker = self.settings.worker
+        tasks = {task.name: task for task in self._app.tasks.values()}
         refreshes = []
+        versions = {}
         if self._starts_in_children and worker.watch_shared_state and self._can_read_code:
-            found = find_refreshes({task.name: task for task in self._app.tasks.values()}, self.project)
+            found = find_refreshes(tasks, self.project)
             refreshes = [each for each in found if not is_cleared(each.expression, worker.shared_places)]
+            versions = globals_versions(tasks, self.project)
+        project = Project(
+            self.code,
+            refreshes,
+            self._is_cleared,
+            version_of=lambda name: task_version(tasks[name]),
+            can_reach=CallGraph(tasks, self.project).can_reach,
+            globals_versions=versions,
+            may_grow=self._may_grow,
+        )
         table = VerdictTable(
             {name: self._first_verdict(name, mode) for name, mode in self.modes.items() if mode != GREEN},
             Setup(self._baseline.is_prefork, can_examine=self.watch is not None),
-            Project(self.code, refreshes, self._is_cleared, lambda name: task_version(self._app.tasks[name])),
+            project,
             VerdictFile(state_directory(self.settings), key),
             shared_state.hazards,
             publish=partial(store.put, TOPIC),
@@ -196,6 +209,11 @@ class Isolation:
         if AUTO in self.modes.values():
             store.subscribe(TOPIC, table.adopt_stored)
         return table
+
+    def _may_grow(self, name: str) -> bool:
+        if not self._baseline.is_prefork or has_fixed_concurrency(self.settings):
+            return False
+        return limits_of(self._app.tasks[name]).max_running is None
 
     @property
     def _profiles(self) -> Mapping[str, Profile]:

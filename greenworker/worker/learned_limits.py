@@ -201,7 +201,7 @@ def _read(path: Path) -> Any:
         return json.loads(path.read_text())
     except (FileNotFoundError, NotADirectoryError, PermissionError):  # saving reports an unusable directory, once
         return {}
-    except (OSError, ValueError) as exc:
+    except (OSError, ValueError, RecursionError) as exc:
         logger.info("Ignoring %s, so its limits are learned again: %r", path, exc)
         return {}
 

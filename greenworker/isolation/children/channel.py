@@ -81,13 +81,14 @@ class Usage(NamedTuple):
 
 
 class Examined(NamedTuple):
-    """What an examined run has shown. The last three fields cover all examined runs of its name in that child."""
+    """What an examined run has shown. The last four fields cover all examined runs of its name in that child."""
 
     is_conclusive: bool
     hazards: list[Hazard]
     modules: set[str]  # whose functions the runs have entered
     footprint: Mapping[str, str]  # of those modules: see ``placement/footprints``
     read_names: set[str]  # see TaskHistory.read_names
+    has_own_connection: bool  # see ``sharing/own_connections``
 
 
 class JobResult(NamedTuple):

@@ -14,11 +14,11 @@ from greenworker.integrations.drivers.transactions import TransactionOwner
 from greenworker.isolation.children.channel import Examined
 from greenworker.isolation.children.process import ChildProcess
 from greenworker.isolation.children.sizes import gpu_device
-from greenworker.isolation.placement.footprints import WHOLE_PROJECT, combine
+from greenworker.isolation.placement.footprints import combine
 from greenworker.isolation.placement.profiles import BRIEF_RUN, EXAMINED_RUNS, LONG_EXAMINATION, Profile
 from greenworker.isolation.placement.saturation import MIN_CORES
 from greenworker.isolation.placement.table import VerdictTable
-from greenworker.isolation.placement.verdicts import EDITED, Cause, Place
+from greenworker.isolation.placement.verdicts import EDITED, OWN_CONNECTIONS, Cause, Place
 from greenworker.sharing.hazards import Hazard
 
 # A run "mostly waits" if it computes for less than a share of its time. The share is the one at which the children
@@ -122,13 +122,11 @@ class Candidates:
         return setup.requires_examination
 
     def _has_passed(self, profile: Profile) -> bool:
-        return profile.examination.passed >= EXAMINED_RUNS or self._has_verdict_on_this_code(profile)
+        """A saved verdict does not count: the same files may do something else with other settings."""
+        return profile.examination.passed >= EXAMINED_RUNS
 
-    def _has_verdict_on_this_code(self, profile: Profile) -> bool:
-        verdict = profile.verdict
-        if verdict.version != self._version:
-            return False
-        return WHOLE_PROJECT not in verdict.footprint
+    def _has_verdict_from_this_start(self, profile: Profile) -> bool:
+        return self._has_passed(profile) and profile.verdict.version == self._version
 
     def _is_candidate(self, profile: Profile) -> bool:
         verdict = profile.verdict
@@ -152,7 +150,7 @@ class Candidates:
         if not runs.may_gain(self._max_load):
             is_certain = len(runs.recent) >= MIN_WARM_RUNS or runs.cpu >= BRIEF_RUN
             return Cause.COMPUTES if is_certain else Cause.NEW
-        if profile.examination.passed >= EXAMINED_RUNS:
+        if self._has_passed(profile):
             return Cause.EXAMINED
         return Cause.MAY_GAIN
 
@@ -200,6 +198,8 @@ class Candidates:
         for module, library in UNPATCHED_ONLY.items():
             if self._is_patched and module in examined.modules:
                 self._table.propose(profile, Cause.NEEDS_PROCESS, f"it uses {library}")
+        if examined.has_own_connection and self._table.project.may_grow(profile.name):
+            self._table.propose(profile, Cause.NEEDS_PROCESS, OWN_CONNECTIONS)
         for value in self.withheld:
             if examined.read_names.issuperset(_names_for(value)):
                 self._table.propose(profile, Cause.LACKS_CONTEXT, value)
@@ -209,7 +209,7 @@ class Candidates:
         if not self._is_candidate(profile):
             self._explain_stay(profile)
             return
-        is_exempt = not self._must_be_examined(profile) or self._has_verdict_on_this_code(profile)
+        is_exempt = not self._must_be_examined(profile) or self._has_verdict_from_this_start(profile)
         if is_exempt:
             is_ready = profile.in_children.is_measured
         else:
@@ -234,10 +234,12 @@ class Candidates:
 
     def _confirm(self, profile: Profile) -> None:
         """Renew the verdict of a green name, if the examined runs have entered code that it does not cover."""
-        if profile.examination.passed < EXAMINED_RUNS:
+        if not self._has_passed(profile):
             return
-        has_entered_more = not profile.examination.footprint.keys() <= profile.verdict.footprint.keys()
-        if has_entered_more or not self._has_verdict_on_this_code(profile):
+        verdict = profile.verdict
+        covers_code = profile.examination.footprint.items() <= verdict.footprint.items()
+        covers_globals = verdict.globals_version == self._table.project.globals_versions.get(profile.name, "")
+        if not (covers_code and covers_globals and verdict.version == self._version):
             self._propose_examined(profile)
 
     def _propose_examined(self, profile: Profile) -> None:

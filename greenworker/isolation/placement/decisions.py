@@ -18,6 +18,7 @@ from greenworker.isolation.placement.verdicts import (
     FIXED,
     LEARNED,
     MAX_RETURNS,
+    OWN_CONNECTIONS,
     SENT_BACK,
     UNDECIDED,
     UNDONE,
@@ -49,7 +50,7 @@ class Saved(NamedTuple):
     verdict: Verdict
     is_same_project: bool = True  # no file and no package is different
     change: str = ""  # a part of its footprint that is different
-    is_finding_edited: bool = False  # the task is different, or the function that its finding names
+    is_finding_gone: bool = False  # the function that its finding names is different, or the task no longer calls it
 
 
 class Recall(NamedTuple):
@@ -88,7 +89,7 @@ def _after_proposal(current: Verdict, proposed: Verdict, setup: Setup) -> Verdic
     if not is_accepted:
         return current
     version = proposed.version
-    if not version and current.place is not Place.BARRED:
+    if not version and Place.BARRED not in (current.place, proposed.place):
         version = current.version  # the same code is not examined again
     return proposed._replace(returns=_count_returns(current, proposed), version=version)
 
@@ -183,10 +184,10 @@ def _choose(recall: Recall, setup: Setup) -> Verdict | None:
 def _bar_in_this_code(saved: Saved, now: float) -> Verdict:
     bar = saved.verdict
     if bar.hazard is not None and bar.hazard.checksum:  # the finding names a function
-        has_ended = saved.is_finding_edited
+        has_ended = saved.is_finding_gone
     elif saved.is_same_project:
         has_ended = False
-    elif bar.hazard is not None:  # an examination has found it, and would again
+    elif bar.hazard is not None or bar.detail == OWN_CONNECTIONS:  # an examination has found it, and would again
         has_ended = True
     else:
         has_ended = now > bar.since + RETRIAL_INTERVAL

@@ -27,8 +27,12 @@ NO_RECORD = "no record"
 WHOLE_PROJECT = "the project"
 PACKAGE = "the package "
 STARTUP_VALUE = "the startup code that sets "
+MODULE_ROW = re.compile(rb"\.py,|\.pyc,sha")  # in a RECORD; only a .pyc that is shipped without its source has a hash
 UNKNOWN = ""
-MISSING = "missing"
+# A module that a deploy has removed. 0.10.0 has stored "missing", also for modules that it could not find, so that
+# value must not match.
+REMOVED = "removed"
+NO_CHECKSUM = (UNKNOWN, REMOVED, "missing")
 
 
 def is_same_code(first: Footprint, second: Footprint) -> bool:
@@ -70,6 +74,14 @@ class RunningCode:
                 return part
         return min(self.startup_parts.keys() - footprint.keys(), default="")
 
+    def has_edited(self, footprint: Footprint) -> bool:
+        """Return whether a module is known to be different. ``version`` lacks those that only a run imports."""
+        for part in footprint.keys() - {WHOLE_PROJECT}:
+            checksums = {footprint[part], self._checksum(part)}
+            if len(checksums) > 1 and checksums.isdisjoint(NO_CHECKSUM):
+                return True
+        return False
+
     def renew(self, footprint: Footprint) -> Footprint:
         """Return the same parts with their present checksums. The next examination may not enter all of them."""
         return {part: self._checksum(part) for part in footprint}
@@ -104,7 +116,7 @@ def _read_checksum(part: str) -> str:
         found = find_module(part)
         path = None if found is None else Path(found)
     if path is None:
-        return MISSING
+        return REMOVED
     if path.stat().st_ctime > STARTED_AT:  # unlike the modification time, no archive or copy can set this one
         return UNKNOWN
     if part.startswith(PACKAGE):
@@ -119,7 +131,7 @@ def _package_checksum(metadata: Path) -> str:
         rows = (metadata / "RECORD").read_bytes().splitlines()
     except FileNotFoundError:  # Debian's packages have no such list
         return version
-    modules = sorted(row for row in rows if b".py," in row and not row.startswith(b".."))
+    modules = sorted(row for row in rows if MODULE_ROW.search(row) and not row.startswith(b".."))
     return f"{version} {zlib.crc32(b''.join(modules)):08x}"
 
 

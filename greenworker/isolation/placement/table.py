@@ -7,6 +7,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import Context
+from dataclasses import field
 from typing import Any
 
 from greenworker.base.records import record
@@ -16,7 +17,7 @@ from greenworker.isolation.placement.profiles import Profile
 from greenworker.isolation.placement.refreshes import Refresh
 from greenworker.isolation.placement.verdict_file import Histories, VerdictFile, from_rows, to_rows
 from greenworker.isolation.placement.verdict_history import merge
-from greenworker.isolation.placement.verdicts import LEARNED, Cause, Place, Verdict
+from greenworker.isolation.placement.verdicts import LEARNED, OWN_CONNECTIONS, Cause, Place, Verdict
 from greenworker.sharing.hazards import Hazard, Hazards
 
 logger = logging.getLogger("greenworker.isolation.table")  # the released name
@@ -24,12 +25,19 @@ logger = logging.getLogger("greenworker.isolation.table")  # the released name
 
 @record
 class Project:
-    """``is_cleared`` says whether the settings overrule a finding, and ``version_of`` identifies one task's code."""
+    """``is_cleared`` says whether the settings overrule a finding, and ``version_of`` identifies one task's code.
+
+    ``can_reach`` says whether a task's code leads to a function of a certain name. ``may_grow`` says whether only the
+    worker decides how many of a name's tasks run at once.
+    """
 
     code: RunningCode
     refreshes: Sequence[Refresh] = ()
     is_cleared: Callable[[Hazard], bool] = lambda hazard: False
     version_of: Callable[[str], str] = lambda task: ""
+    can_reach: Callable[[str, str], bool] = lambda task, function: False
+    globals_versions: Mapping[str, str] = field(default_factory=dict)  # by task name
+    may_grow: Callable[[str], bool] = lambda task: True
 
 
 class VerdictTable:
@@ -73,11 +81,14 @@ class VerdictTable:
             cpu=typical.cpu,
             waited=typical.waited,
             hazard=hazard,
-            footprint=combine(profile.verdict.footprint, profile.examination.footprint),
+            footprint=combine(profile.examination.footprint, profile.verdict.footprint),
             warm_up=profile.longest_warm_up,
+            globals_version=self.project.globals_versions.get(profile.name, ""),
         )
-        if hazard is not None and hazard.checksum:  # the cure may be in the task, and not at the finding's line
-            proposed = proposed._replace(version=self.project.version_of(profile.name))
+        if hazard is not None and hazard.checksum:
+            # A later task may be cured by no longer calling the function. That only shows if the call shows now.
+            is_call_visible = self.project.can_reach(profile.name, hazard.function)
+            proposed = proposed._replace(version=self.project.version_of(profile.name) if is_call_visible else "")
         elif proposed.place is Place.BARRED or cause is Cause.USES_GEVENT:
             proposed = proposed._replace(version=self.project.code.version)
         new = decide(profile.verdict, proposed, self.setup)
@@ -183,14 +194,16 @@ class VerdictTable:
 
     def _recall(self, profile: Profile, note: str) -> None:
         history = self._histories[profile.name]
-        saved = [self._compare(profile.name, each) for each in history if not self._is_overruled(each)]
+        saved = [self._compare(profile.name, each) for each in history if not self._is_overruled(profile.name, each)]
         recall = Recall(saved, self._first[profile.name], has_run=bool(profile.starts), now=time.time())
         new = decide(profile.verdict, recall, self.setup)
         if new.hazard is not None:
             self._hazards.add(new.hazard)
         self._change(profile, new, note)
 
-    def _is_overruled(self, verdict: Verdict) -> bool:
+    def _is_overruled(self, name: str, verdict: Verdict) -> bool:
+        if verdict.detail == OWN_CONNECTIONS:
+            return not self.project.may_grow(name)
         return verdict.hazard is not None and not self.counts(verdict.hazard)
 
     def _compare(self, name: str, verdict: Verdict) -> Saved:
@@ -198,16 +211,22 @@ class VerdictTable:
         code = self.project.code
         saved = Saved(
             verdict._replace(footprint=code.renew(verdict.footprint)),
-            is_same_project=verdict.version == code.version,
-            change=code.find_change(verdict.footprint),
+            is_same_project=verdict.version == code.version and not code.has_edited(verdict.footprint),
+            change=code.find_change(verdict.footprint) or self._changed_global(name, verdict),
         )
         if verdict.hazard is None or not verdict.hazard.checksum:
             return saved
         hazard = verdict.hazard.in_current_code()
-        is_same_task = verdict.version in ("", self.project.version_of(name))  # 0.8.0 has not saved that
-        if hazard is None or not is_same_task:
-            return saved._replace(is_finding_edited=True)
+        if hazard is None:
+            return saved._replace(is_finding_gone=True)
+        is_task_edited = verdict.version not in ("", self.project.version_of(name))
+        if is_task_edited and not self.project.can_reach(name, hazard.function):
+            return saved._replace(is_finding_gone=True)
         return saved._replace(verdict=saved.verdict._replace(hazard=hazard, detail=hazard.evidence))
+
+    def _changed_global(self, name: str, verdict: Verdict) -> str:
+        versions = {verdict.globals_version, self.project.globals_versions.get(name, "")}
+        return "a global that it uses" if len(versions - {""}) > 1 else ""
 
     def sync(self, *, only_if_changed: bool = False) -> None:
         """Adopt what other processes have saved in the file, and save what this one has learned or been told."""

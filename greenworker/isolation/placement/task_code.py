@@ -12,6 +12,7 @@ import inspect
 import sys
 import types
 import zlib
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -67,8 +68,7 @@ def code_version(project: ProjectCode) -> str:
 
     Tasks often import modules only when they run, so it covers the whole folder of each module that is loaded.
     """
-    scopes = [vars(module) for module in list(sys.modules.values()) if type(module) is ModuleType]
-    folders = {Path(scope["__file__"]).parent for scope in scopes if _is_projects(scope, project)}
+    folders = {Path(scope["__file__"]).parent for scope in _loaded_scopes(project)}
     parts = {path.name for folder in sys.path for path in Path(folder).glob("*.dist-info")}
     for folder in folders:
         for path in folder.glob("*.py"):
@@ -81,6 +81,76 @@ def task_version(task: Any) -> str:
     """Return a checksum of the instructions and names in a task's own code."""
     parts = [(each.__code__.co_code, each.__code__.co_names) for each in _own_functions(task)]
     return f"{zlib.crc32(ascii(sorted(parts)).encode()):08x}"
+
+
+def globals_versions(tasks: Mapping[str, Any], project: ProjectCode) -> dict[str, str]:
+    """Return a checksum of what the settings have chosen for the globals that each task names. Call before any run.
+
+    It covers classes, the project's functions and booleans. Other values, such as a host's name, differ at each start.
+    """
+
+    @functools.cache
+    def choices_in(function: FunctionType) -> set[str]:
+        return {_describe_choice(value, project) for value in named_globals(function)}
+
+    versions = {}
+    for name, functions in reachable_functions(tasks, project).items():
+        choices = [(each.__qualname__, sorted(choices_in(each) - {""})) for each in functions]
+        made = sorted(each for each in choices if each[1])
+        versions[name] = f"{zlib.crc32(ascii(made).encode()):08x}"
+    return versions
+
+
+def _describe_choice(value: Any, project: ProjectCode) -> str:
+    if type(value) is bool:
+        return str(value)
+    if type(value) is FunctionType:
+        is_own = _is_projects(value.__globals__, project)
+        return f"{value.__module__}.{value.__qualname__}" if is_own else ""
+    if type(value) is ModuleType:
+        return value.__name__ if _is_projects(vars(value), project) else ""
+    kind = value if issubclass(type(value), type) else type(value)
+    return "" if kind.__module__ == "builtins" else type.__repr__(kind)
+
+
+class CallGraph:
+    """Follows a task's calls by name alone, so a call of ``send`` leads to all the project's methods of that name.
+
+    It has only the modules that are loaded at its creation, so its answers do not depend on what has run since.
+    """
+
+    def __init__(self, tasks: Mapping[str, Any], project: ProjectCode) -> None:
+        self._tasks = tasks
+        self._project = project
+        self._scopes = _loaded_scopes(project)
+
+    def can_reach(self, task: str, function_name: str) -> bool:
+        """Return whether a task may call a function. A call through a registry or ``getattr`` does not show."""
+        pending = set(_own_functions(self._tasks[task]))
+        seen: set[FunctionType] = set()
+        while pending:
+            function = pending.pop()
+            seen.add(function)
+            names = names_in(function.__code__)
+            if function_name in names or function_name == function.__code__.co_name:
+                return True
+            pending.update(each for name in names for each in self._functions.get(name, ()) if each not in seen)
+        return False
+
+    @functools.cached_property
+    def _functions(self) -> dict[str, set[FunctionType]]:
+        """The project's functions and methods, by the names that they are called by."""
+        members = [member for scope in self._scopes for member in scope.copy().items()]
+        classes = {id(value): value for _, value in members if issubclass(type(value), type)}
+        members += [member for kind in classes.values() for member in vars(kind).copy().items()]
+        members += [(each.__name__, each) for task in self._tasks.values() for each in _own_functions(task)]
+        functions: dict[str, set[FunctionType]] = defaultdict(set)
+        for name, value in members:
+            function = value.__func__ if type(value) in (MethodType, staticmethod, classmethod) else value
+            if type(function) is FunctionType:
+                found = [each for each in (function, *_enclosed(function)) if type(each) is FunctionType]
+                functions[name].update(each for each in found if _is_projects(each.__globals__, self._project))
+        return functions
 
 
 def reachable_functions(tasks: Mapping[str, Any], project: ProjectCode) -> dict[str, set[FunctionType]]:
@@ -116,6 +186,12 @@ def named_globals(function: FunctionType) -> list[Any]:
 def names_in(code: CodeType) -> set[str]:
     """Return the globals, attributes and imports that the code names."""
     return set(code.co_names).union(*(names_in(each) for each in code.co_consts if isinstance(each, CodeType)))
+
+
+def _loaded_scopes(project: ProjectCode) -> list[dict[str, Any]]:
+    """Return the globals of each of the project's modules that has been imported."""
+    scopes = [vars(module) for module in list(sys.modules.values()) if type(module) is ModuleType]
+    return [scope for scope in scopes if _is_projects(scope, project)]
 
 
 def _is_projects(scope: Mapping[str, Any], project: ProjectCode) -> bool:

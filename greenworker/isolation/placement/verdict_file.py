@@ -64,7 +64,7 @@ def _parse(rows: Any, convert: Callable[[Any], Verdict]) -> Histories:
         for each in [row, *_earlier(row)]:
             try:
                 verdict = convert(each)
-            except (AttributeError, KeyError, OverflowError, TypeError, ValueError) as exc:
+            except (AttributeError, KeyError, OverflowError, RecursionError, TypeError, ValueError) as exc:
                 logger.debug("Ignoring a verdict on task %.200r, so it is learned again: %r", name, exc)
                 continue
             if verdict.cause in LEARNED:
@@ -90,6 +90,7 @@ def _from_row(row: Any) -> Verdict:
         hazard=_hazard(row["hazard"]),
         footprint=_footprint(row.get("footprint")),
         warm_up=None if warm_up is None else _number(warm_up),
+        globals_version=str(row.get("globals_version", "")),
     )
 
 
@@ -137,13 +138,14 @@ class VerdictFile:
         self._path = directory / f"verdicts-{key}.json"
         self._old_path = directory / f"isolation-{key}.json"
         self._has_warned = False
+        self._ignored: set[Path] = set()  # each is logged once, because the file is read every few seconds
 
     def read(self) -> Histories:
-        return from_rows(_read(self._path))
+        return from_rows(self._read(self._path))
 
     def read_old(self) -> Histories:
         """Return what the releases up to 0.8.0 have learned."""
-        return _parse(_read(self._old_path), _from_old_row)
+        return _parse(self._read(self._old_path), _from_old_row)
 
     def save(self, changed: Mapping[str, list[Verdict]]) -> None:
         """Write these histories, and keep the others that the file has."""
@@ -163,12 +165,13 @@ class VerdictFile:
                 )
             self._has_warned = True
 
-
-def _read(path: Path) -> Any:
-    try:
-        return json.loads(path.read_text())
-    except FileNotFoundError:
-        return {}
-    except (OSError, ValueError) as exc:
-        logger.debug("Ignoring %s, so where tasks run is learned again: %r", path, exc)
-        return {}
+    def _read(self, path: Path) -> Any:
+        try:
+            return json.loads(path.read_text())
+        except (FileNotFoundError, NotADirectoryError, PermissionError):  # saving reports an unusable directory
+            return {}
+        except (OSError, ValueError, RecursionError) as exc:
+            if path not in self._ignored:
+                self._ignored.add(path)
+                logger.info("Ignoring %s, so where tasks run is learned again: expected JSON: %s", path, exc)
+            return {}

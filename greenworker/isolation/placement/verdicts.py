@@ -16,6 +16,8 @@ from greenworker.sharing.hazards import Hazard
 DELAY_FACTOR = 4  # for each time that a name is sent back
 MAX_RETURNS = 8
 MAX_DELAY = DAY
+# A detail of NEEDS_PROCESS. It is saved, and later starts recognize the bar by it.
+OWN_CONNECTIONS = "each run needs a database connection of its own; use a pool, or set max_running or -c"
 
 
 class Place(enum.StrEnum):
@@ -141,6 +143,7 @@ class Verdict(NamedTuple):
     hazard: Hazard | None = None
     footprint: Footprint = MappingProxyType({})  # empty if no run was examined
     warm_up: float | None = None  # the seconds that its first run in a process takes longer, if that is known
+    globals_version: str = ""  # see ``task_code.globals_versions``; empty up to 0.10.0
 
     @property
     def place(self) -> Place:

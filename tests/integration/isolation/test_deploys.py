@@ -1,6 +1,7 @@
 """Verdicts across restarts and deploys of a prefork project, whose workers have no flags and keep no files."""
 
 import itertools
+import py_compile
 import threading
 from collections import Counter
 from contextlib import contextmanager
@@ -8,9 +9,11 @@ from contextlib import contextmanager
 import pytest
 
 from greenworker import __version__
+from greenworker.isolation.placement.profiles import EXAMINED_RUNS
 from tests.support.execution.billing import CHANGING_LINE, SOURCE, billing, burst, run_until, verdict
 from tests.support.execution.isolation import isolation_of
 from tests.support.polling import wait_until
+from tests.support.programs import load_program
 from tests.support.repository.released import released
 from tests.support.worker import REPOSITORY
 
@@ -43,8 +46,9 @@ def test_verdict_outlives_the_last_worker_but_not_an_unsafe_edit(open_scene, bro
         run_until(scene, "notify", "examined")
     ids = backlog(scene, "notify", 20)
     with pod(scene) as worker:
-        assert set(map(scene.outcome, ids)) == {worker.pid}
-        assert not isolation_of(scene)["children"]
+        places = list(map(scene.outcome, ids))
+        assert places.count(worker.pid) >= len(ids) - EXAMINED_RUNS
+        assert len(isolation_of(scene)["children"]) <= 1
     ids = backlog(scene, "notify", 30)
     with pod(scene, source=UNSAFE) as worker:
         places = set(map(scene.outcome, ids))
@@ -101,7 +105,7 @@ def test_old_code_stays_green_beside_new_code_that_is_barred(scene):
             wait_until(is_barred, 90)
         assert set(burst(scene, "notify")) == {old.pid}
     with pod(scene) as rolled_back:
-        assert set(burst(scene, "notify")) == {rolled_back.pid}
+        assert burst(scene, "notify").count(rolled_back.pid) >= 20 - EXAMINED_RUNS
 
 
 @full
@@ -241,4 +245,119 @@ def test_lazy_set_up_runs_once_at_a_promotion_and_at_a_restart(scene, flags, sec
     ids = [each for _ in range(20) for name in ("refund", "charge") for each in backlog(scene, name, 1)]
     with pod(scene, *flags, environ=environ):
         assert set(map(scene.outcome, ids)) == {5}
-        assert not isolation_of(scene)["children"]
+        assert len(isolation_of(scene)["children"]) <= 1
+
+
+HABITS = SOURCE + load_program("isolation/billing_habits")
+
+
+def count_wrong(results):
+    return sum(result != number for number, result in enumerate(results))
+
+
+@full
+def test_setting_that_selects_another_global_ends_a_verdict_before_any_green_run(scene):
+    with pod(scene, source=HABITS):
+        run_until(scene, "send_with_global_client", "examined")
+    with pod(scene, source=HABITS, environ={"HOSTNAME": "another"}) as worker:
+        assert verdict(scene, "send_with_global_client")["cause"] == "examined"
+        assert "has changed" not in worker.output
+    ids = backlog(scene, "send_with_global_client", 60)
+    with pod(scene, source=HABITS, environ={"LEGACY": "yes"}):
+        assert count_wrong(map(scene.outcome, ids)) == 0
+        assert verdict(scene, "send_with_global_client")["cause"] == "shares"
+
+
+@full
+def test_setting_that_a_run_reads_is_examined_after_each_start(scene):
+    with pod(scene, source=HABITS):
+        run_until(scene, "send_with_chosen_client", "examined")
+    with pod(scene, source=HABITS, environ={"LEGACY": "yes"}):
+        run_until(scene, "send_with_chosen_client", "shares")
+        assert count_wrong(burst(scene, "send_with_chosen_client")) == 0
+
+
+@full
+def test_lazy_set_up_runs_once_although_the_first_tasks_return_early(scene):
+    with pod(scene, source=HABITS):
+        run_until(scene, "charge_if_due", "examined", count=60)
+    early = scene.send("charge_if_due", None, count=4)
+    ids = backlog(scene, "charge_if_due", 60)
+    with pod(scene, "-c", "20", source=HABITS):
+        assert set(map(scene.outcome, early)) == {None}
+        assert set(map(scene.outcome, ids)) == {5}
+
+
+@full
+@pytest.mark.parametrize("name", ["export_directly", "export_by_kind"])
+def test_bar_from_a_rare_branch_outlasts_a_new_log_line(scene, name):
+    with pod(scene, source=HABITS):
+        for number in range(-20, 0):
+            scene.run(name, number)
+        assert verdict(scene, name)["cause"] == "shares"
+    with pod(scene, source=HABITS.replace("# a later version logs here", "print('exporting')")) as worker:
+        assert verdict(scene, name)["cause"] == "shares"
+        burst(scene, name, 40)
+        rare = range(-30, 0)
+        assert list(map(scene.outcome, scene.send_each(name, [[each] for each in rare]))) == list(rare)
+        assert "goes green" not in worker.output
+
+
+@full
+def test_bar_ends_when_the_task_no_longer_calls_the_helper(scene):
+    with pod(scene, source=HABITS):
+        for number in range(-20, 0):
+            scene.run("export_directly", number)
+        assert verdict(scene, "export_directly")["cause"] == "shares"
+    with pod(scene, source=HABITS.replace("exporter.export_for(customer)", "Client().post(customer)")):
+        run_until(scene, "export_directly", "examined")
+
+
+@full
+@pytest.mark.parametrize("kind", ["editable", "without sources"])
+def test_edit_of_a_library_that_the_task_imports_is_noticed(scene, kind):
+    def install(text):
+        source = scene.folder / "checkout/late_library.py"
+        source.parent.mkdir(exist_ok=True)
+        source.write_text(text)
+        if kind == "without sources":
+            py_compile.compile(source, scene.folder / "late_library.pyc")
+            source.unlink()
+
+    install(HELPER.format("key"))
+    for _ in range(2):
+        with pod(scene, source=HABITS):
+            run_until(scene, "use_late_library", "examined")
+    install(HELPER.format("Api.key"))
+    with pod(scene, source=HABITS):
+        assert count_wrong(burst(scene, "use_late_library", 40)) == 0
+        assert verdict(scene, "use_late_library")["cause"] == "shares"
+    install(HELPER.format("own_key"))
+    with pod(scene, source=HABITS):
+        run_until(scene, "use_late_library", "examined")
+
+
+@full
+def test_thread_safe_names_all_start_at_once(scene):
+    names = [f"slow{number}" for number in range(20)]
+    with pod(scene, "--thread-safe", "-c", "100", source=HABITS):
+        ids = [each for name in names for each in scene.send(name, expires=5)]
+        wait_until(lambda: len(scene.ids("start")) == len(names), 20, "20 starts", scene.journal.lines)
+        (scene.folder / "go on").touch()
+        assert set(map(scene.outcome, ids)) == {None}
+
+
+@full
+def test_verdicts_of_0_10_survive_the_upgrade_and_the_rollback(scene, tmp_path):
+    old = {"PYTHONPATH": ":".join(map(str, (released("0.10.0", tmp_path), scene.folder, REPOSITORY)))}
+    with pod(scene, environ=old):
+        run_until(scene, "notify", "examined")
+        run_until(scene, "bill", "shares")
+    for environ in {}, old, {}:
+        with pod(scene, environ=environ) as worker:
+            assert verdict(scene, "bill")["cause"] == "shares"
+            assert scene.run("notify", 1) == worker.pid
+            for _ in range(8):  # the new release examines it, and stores its own verdict
+                burst(scene, "notify")
+            assert worker.stop() == 0
+        assert "Traceback" not in worker.output

@@ -388,3 +388,20 @@ def refreshed_once(n):
 def long_computation(n):
     for _ in range(400_000):
         receiver()
+
+
+class FeedManager:
+    def get_or_create(self, url, defaults={}):  # noqa: B006
+        defaults.update({"url": url})
+        wait()
+        return dict(defaults)
+
+
+class Feed:
+    objects = FeedManager()
+
+
+@app.task
+def default_argument_of_a_method(n):
+    "compared.FeedManager.get_or_create.defaults[...]['url']"
+    Feed.objects.get_or_create(f"https://feeds.example/{n}")

@@ -3,6 +3,7 @@
 import importlib
 import sys
 import time
+from importlib.machinery import PathFinder
 
 import pytest
 
@@ -62,3 +63,47 @@ def test_worker_with_old_code_does_not_vouch_for_the_files_of_a_later_deploy(pac
         earlier.setattr(footprints, "STARTED_AT", time.time() - 60)
         footprint = restart("shopclient").footprint_of(["shopclient"])
     assert restart().find_change(footprint) == "shopclient"
+
+
+def test_package_without_sources_may_change_without_a_new_version(packages):
+    record = packages / "shop_client-1.0.dist-info/RECORD"
+    record.write_text("shopclient.pyc,sha256=old,9\n")
+    footprint = restart().footprint_of(["shopclient"])
+    assert not restart().find_change(footprint)
+    record.write_text("shopclient.pyc,sha256=new,9\n")
+    assert restart().find_change(footprint) == "the package shop_client"
+
+
+class EditableFinder:
+    """Like the import hook of ``pip install --editable``."""
+
+    def __init__(self, folder):
+        self.folder = folder
+
+    def find_spec(self, name, path, target=None):
+        return PathFinder.find_spec(name, [str(self.folder)]) if name == "shoplib" else None
+
+
+@pytest.mark.parametrize("module", ["shoplib", "shoplib.api"])
+@pytest.mark.parametrize("suffix", [".py", ".pyc"])
+def test_library_that_only_a_run_imports_is_found_before_its_import(tmp_path, monkeypatch, module, suffix):
+    (tmp_path / "shoplib").mkdir()
+    files = [tmp_path / f"shoplib/{name}{suffix}" for name in ("__init__", "api")]
+    for file in files:
+        file.write_text("old")
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path, EditableFinder(tmp_path)])
+    monkeypatch.setattr(footprints, "STARTED_AT", time.time() + 1_000)
+    footprint = restart().renew({module: ""})
+    assert not restart().find_change(footprint)
+    assert not restart().has_edited(footprint)
+    for file in files:
+        file.write_text("new")
+    assert restart().find_change(footprint) == module
+    assert restart().has_edited(footprint)
+    assert "shoplib" not in sys.modules
+
+
+@pytest.mark.parametrize("checksum", ["0e77d2c4", "missing"], ids=["now", "0.10.0"])
+def test_code_that_cannot_be_found_counts_as_neither_unchanged_nor_edited(checksum):
+    assert restart().find_change({"shoplib": checksum}) == "shoplib"
+    assert not restart().has_edited({"shoplib": checksum})

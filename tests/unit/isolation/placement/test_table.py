@@ -1,6 +1,7 @@
 """Verdicts across restarts, deploys, upgrades and processes."""
 
 import json
+import logging
 import time
 from itertools import permutations
 
@@ -13,9 +14,9 @@ from greenworker.isolation.placement.refreshes import Refresh
 from greenworker.isolation.placement.table import Project, VerdictTable
 from greenworker.isolation.placement.verdict_file import VerdictFile, from_rows, to_rows
 from greenworker.isolation.placement.verdict_history import merge
-from greenworker.isolation.placement.verdicts import Cause, Verdict
+from greenworker.isolation.placement.verdicts import OWN_CONNECTIONS, Cause, Verdict
 from greenworker.sharing.hazards import CHANGED, NO_LINE, Hazard, Hazards
-from greenworker.sharing.source import ProjectCode
+from greenworker.sharing.source import FunctionSource, ProjectCode, _read_lines
 
 HAZARD = Hazard("a", CHANGED, "shop.client.key", False, False, *NO_LINE)
 OLD_ROW = {"moved": True, "runs": 1, "blocked": 0.2, "waited": 0, "seconds": 0.2, "load": 1}
@@ -106,6 +107,59 @@ def test_no_edit_turns_a_barred_name_green(start, first, module):
     learn(table, Cause.EXAMINED)
     assert causes(start(first, {module: "new"}))[0] is Cause.EXAMINED
     assert causes(start(first))[0] is Cause.SHARES
+
+
+def test_module_that_the_worker_cannot_find_is_stored_with_the_checksum_from_its_child(start):
+    for _ in range(2):
+        table = start()
+        profile = table.profiles["a"]
+        profile.examination.footprint = {"shop_elsewhere": "0e77d2c4"}
+        table.propose(profile, Cause.EXAMINED, version=table.project.code.version)
+        table.sync()
+        assert causes(start())[0] is Cause.CHANGED
+
+
+def test_edit_of_a_library_that_only_a_run_imports_ends_a_bar(start, tmp_path):
+    (tmp_path / "shop_library.py").write_text("unsafe")
+    learn(start(), Cause.SHARES, entered=["shop_library"], hazard=HAZARD)
+    assert causes(start())[0] is Cause.SHARES
+    (tmp_path / "shop_library.py").write_text("cured")
+    assert causes(start())[0] is Cause.REOPENED
+
+
+def test_verdict_belongs_to_the_globals_that_the_settings_have_chosen(start):
+    learn(start(globals_versions={"a": "1"}), Cause.EXAMINED)
+    learn(start(), Cause.EXAMINED, "b")  # as by 0.10.0
+    assert causes(start(globals_versions={"a": "1", "b": "1"})) == [Cause.EXAMINED] * 2
+    assert causes(start(globals_versions={"a": "2", "b": "2"})) == [Cause.CHANGED, Cause.EXAMINED]
+
+
+@pytest.mark.parametrize(
+    ("was_visible", "is_visible", "helper", "cause"),
+    [
+        (True, True, "pass", Cause.SHARES),
+        (True, False, "pass", Cause.REOPENED),
+        (False, False, "pass", Cause.SHARES),
+        (False, False, "return", Cause.REOPENED),
+    ],
+    ids=["still called", "no longer called", "called through a registry", "edited"],
+)
+def test_bar_outlasts_an_edit_of_the_task_while_it_may_reach_the_finding(start, was_visible, is_visible, helper, cause):
+    source = "def send(): pass"
+    hazard = HAZARD._replace(module="shop_helper", function="send", checksum=FunctionSource(1, source).checksum)
+    table = start(edits={"shop_helper": source}, version_of=lambda task: "1", can_reach=lambda *_: was_visible)
+    learn(table, Cause.EXAMINED)
+    learn(table, Cause.SHARES, hazard=hazard)
+    edits = {"shop_a": "new", "shop_helper": f"def send(): {helper}"}
+    _read_lines.cache_clear()
+    assert causes(start(edits=edits, version_of=lambda task: "2", can_reach=lambda *_: is_visible))[0] is cause
+
+
+def test_bar_for_own_connections_ends_with_a_limit_or_with_new_code(start):
+    learn(start(), Cause.NEEDS_PROCESS, detail=OWN_CONNECTIONS)
+    assert causes(start())[0] is Cause.NEEDS_PROCESS
+    assert causes(start(may_grow=lambda task: False))[0] is Cause.NEW
+    assert causes(start(edits={"shop_views": "new"}))[0] is Cause.REOPENED
 
 
 def test_old_and_new_code_keep_their_own_verdicts_in_any_order(start):
@@ -215,6 +269,16 @@ def test_damaged_file_is_ignored(start, tmp_path, name, text):
     (tmp_path / f"{name}-key.json").write_bytes(text.encode("latin-1"))
     learn(start(), Cause.FORK, "b")
     assert causes(start()) == [Cause.NEW, Cause.FORK]
+
+
+@pytest.mark.parametrize("name", ["isolation", "verdicts"])
+def test_deeply_nested_file_is_ignored_with_one_line(start, tmp_path, name, caplog):
+    (tmp_path / f"{name}-key.json").write_text("[" * 100_000)
+    with caplog.at_level(logging.INFO, "greenworker"):
+        table = start()
+        table.sync()
+    assert causes(table) == [Cause.NEW] * 2
+    assert caplog.text.count(f"Ignoring {tmp_path / name}-key.json") == 1
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,36 @@
+"""Recognizes the runs that connect to a database server without a pool, so that each green run would add a connection.
+
+It makes no difference whether a run closes its connection, or keeps it in a thread-local, as peewee does.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from types import FrameType
+from typing import Any
+
+from greenworker.sharing import objects
+from greenworker.sharing.source import ProjectCode, module_of, package_of
+
+SERVER_CONNECTION = re.compile(r"(psycopg2?|MySQLdb|pymysql|mysql|pg8000)\.\w*connection", re.IGNORECASE)
+LIMITED_BY_WORKER = frozenset({"django", "sqlalchemy", "greenworker"})  # these packages make the call for the project
+POOL_MODULES = ("psycopg_pool", "psycopg2.pool", "playhouse.pool", "dbutils.pooled_db", "mysql.connector.pooling")
+
+
+def is_direct_connection(target: Any, frame: FrameType | None, project: ProjectCode) -> bool:
+    """Return whether ``frame`` calls a driver's connection for the project, and not through Django or SQLAlchemy."""
+    if not any(SERVER_CONNECTION.fullmatch(name) for name in objects.class_names(target)):
+        return False
+    while frame is not None:
+        if project.owns(frame):
+            return True
+        if package_of(module_of(frame)) in LIMITED_BY_WORKER:
+            return False
+        frame = frame.f_back
+    return False
+
+
+def has_pool(modules: Iterable[str]) -> bool:
+    """Return whether runs that have entered these modules borrow their connections."""
+    return any(module.startswith(POOL_MODULES) for module in modules)

@@ -1,0 +1,46 @@
+"""A Celery project whose tasks connect to PostgreSQL with the driver alone. The worker sees eight cores."""
+
+import os
+import threading
+from contextlib import closing
+
+import psycopg
+import psycopg2
+import psycopg_pool
+from celery import Celery
+
+os.sched_getaffinity = lambda pid: set(range(8))
+
+DATABASE = os.environ["DATABASE"]
+SLEEP = "SELECT pg_sleep(0.3)"
+app = Celery("shop", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
+local = threading.local()
+pools = []
+
+
+@app.task(name="tests.keep")
+def keep():
+    if not hasattr(local, "connection"):
+        local.connection = psycopg2.connect(DATABASE)
+    with local.connection, local.connection.cursor() as cursor:
+        cursor.execute(SLEEP)
+    return os.getpid()
+
+
+def connect():
+    with closing(psycopg.connect(DATABASE)) as connection:
+        connection.execute(SLEEP)
+    return os.getpid()
+
+
+app.task(name="tests.connect")(connect)
+app.task(name="tests.limited", max_running=10)(connect)
+
+
+@app.task(name="tests.borrow")
+def borrow():
+    if not pools:
+        pools.append(psycopg_pool.ConnectionPool(DATABASE, min_size=1, max_size=10, open=True))
+    with pools[0].connection() as connection:
+        connection.execute(SLEEP)
+    return os.getpid()
