@@ -226,7 +226,7 @@ class VerdictTable:
 
     def _changed_global(self, name: str, verdict: Verdict) -> str:
         versions = {verdict.globals_version, self.project.globals_versions.get(name, "")}
-        return "a global that it uses" if len(versions - {""}) > 1 else ""
+        return "a setting or a global that it uses" if len(versions - {""}) > 1 else ""
 
     def sync(self, *, only_if_changed: bool = False) -> None:
         """Adopt what other processes have saved in the file, and save what this one has learned or been told."""

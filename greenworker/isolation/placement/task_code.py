@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import functools
 import inspect
+import os
+import re
 import sys
 import types
 import zlib
@@ -21,6 +23,7 @@ from typing import Any
 
 from greenworker.green.patching import GREEN_POOLS
 from greenworker.green.unpatching import is_patched_by_project
+from greenworker.sharing.objects import read_attribute
 from greenworker.sharing.source import ProjectCode
 
 GEVENT_NAMES = frozenset({"spawn", "spawn_n", "Timeout", "with_timeout", "Pool", "Group", "GreenPool"})
@@ -38,6 +41,7 @@ LIBRARIES = {
     "pebble": ("ProcessPool",),
 }
 _STARTERS = frozenset(name for names in LIBRARIES.values() for name in names)
+_WORD = re.compile(r"[01]|[A-Za-z_]+|\w+(\.\w+)*\.[A-Z]\w*")  # such as "1", "legacy" or "shop.v2.Client"
 
 
 def process_use(task: Any) -> str:
@@ -86,24 +90,33 @@ def task_version(task: Any) -> str:
 def globals_versions(tasks: Mapping[str, Any], project: ProjectCode) -> dict[str, str]:
     """Return a checksum of what the settings have chosen for the globals that each task names. Call before any run.
 
-    It covers classes, the project's functions and booleans. Other values, such as a host's name, differ at each start.
+    It covers classes, the project's functions, booleans and words, also in ``settings.NAME`` and in the environment.
+    Other values, such as a container's name, may differ at each start.
     """
+    environ = dict(os.environ)
 
     @functools.cache
-    def choices_in(function: FunctionType) -> set[str]:
-        return {_describe_choice(value, project) for value in named_globals(function)}
+    def choices_in(function: FunctionType) -> list[str]:
+        code = function.__code__
+        values = named_globals(function)
+        values += [read_attribute(holder, name) for name in names_in(code) if name.isupper() for holder in values]
+        choices = {_describe_choice(value, project) for value in values}
+        variables = [each for each in code.co_consts if type(each) is str and each.isupper() and each in environ]
+        choices.update(f"{name}={_describe_choice(environ[name], project)}" for name in variables)
+        return sorted(choices - {""})
 
     versions = {}
     for name, functions in reachable_functions(tasks, project).items():
-        choices = [(each.__qualname__, sorted(choices_in(each) - {""})) for each in functions]
-        made = sorted(each for each in choices if each[1])
-        versions[name] = f"{zlib.crc32(ascii(made).encode()):08x}"
+        choices = sorted((each.__qualname__, choices_in(each)) for each in functions if choices_in(each))
+        versions[name] = f"{zlib.crc32(ascii(choices).encode()):08x}"
     return versions
 
 
 def _describe_choice(value: Any, project: ProjectCode) -> str:
     if type(value) is bool:
         return str(value)
+    if type(value) is str:
+        return value if _WORD.fullmatch(value) else ""
     if type(value) is FunctionType:
         is_own = _is_projects(value.__globals__, project)
         return f"{value.__module__}.{value.__qualname__}" if is_own else ""

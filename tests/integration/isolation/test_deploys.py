@@ -256,25 +256,26 @@ def count_wrong(results):
 
 
 @full
-def test_setting_that_selects_another_global_ends_a_verdict_before_any_green_run(scene):
+@pytest.mark.parametrize("name", ["send_with_global_client", "send_with_chosen_client"])
+def test_setting_that_selects_another_client_ends_a_verdict_before_any_green_run(scene, name):
     with pod(scene, source=HABITS):
-        run_until(scene, "send_with_global_client", "examined")
-    with pod(scene, source=HABITS, environ={"HOSTNAME": "another"}) as worker:
-        assert verdict(scene, "send_with_global_client")["cause"] == "examined"
+        run_until(scene, name, "examined")
+    with pod(scene, source=HABITS, environ={"HOSTNAME": "pod-2"}) as worker:
+        assert verdict(scene, name)["cause"] == "examined"
         assert "has changed" not in worker.output
-    ids = backlog(scene, "send_with_global_client", 60)
+    ids = backlog(scene, name, 60)
     with pod(scene, source=HABITS, environ={"LEGACY": "yes"}):
         assert count_wrong(map(scene.outcome, ids)) == 0
-        assert verdict(scene, "send_with_global_client")["cause"] == "shares"
+        assert verdict(scene, name)["cause"] == "shares"
 
 
 @full
-def test_setting_that_a_run_reads_is_examined_after_each_start(scene):
+def test_setting_that_only_a_method_reads_is_examined_after_each_start(scene):
     with pod(scene, source=HABITS):
-        run_until(scene, "send_with_chosen_client", "examined")
+        run_until(scene, "send_with_routed_client", "examined")
     with pod(scene, source=HABITS, environ={"LEGACY": "yes"}):
-        run_until(scene, "send_with_chosen_client", "shares")
-        assert count_wrong(burst(scene, "send_with_chosen_client")) == 0
+        run_until(scene, "send_with_routed_client", "shares")
+        assert count_wrong(burst(scene, "send_with_routed_client")) == 0
 
 
 @full

@@ -47,6 +47,16 @@ def send_with_chosen_client(customer):
     return (LegacyClient() if "LEGACY" in os.environ else Client()).post(customer)
 
 
+class Router:
+    def choose(self):
+        return LegacyClient() if "LEGACY" in os.environ else Client()
+
+
+@habit
+def send_with_routed_client(customer):
+    return Router().choose().post(customer)
+
+
 @habit
 def charge_if_due(customer):
     if customer is None:

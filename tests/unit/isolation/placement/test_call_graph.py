@@ -57,8 +57,25 @@ def test_no_call_shows(load, body):
         ("None", "Client", True),
         ("Client()", "Client()", False),
         ("'pod-1'", "'pod-2'", False),
+        ("'new'", "'legacy'", True),
+        ("'shop.v1.Client'", "'shop.v2.Client'", True),
     ],
 )
 def test_version_follows_the_kind_of_a_global(load, before, after, is_changed):
     first, second = (globals_versions(*load("chosen", f"chosen = {each}")) for each in (before, after))
     assert (first != second) == is_changed
+
+
+def test_version_follows_an_attribute_of_lazy_settings(load):
+    setting = "settings = Client(); settings._wrapped = Client(); settings._wrapped.LEGACY = {}"
+    first, second = (globals_versions(*load("settings.LEGACY", setting.format(each))) for each in (False, True))
+    assert first != second
+
+
+def test_version_follows_a_word_in_the_environment(load, monkeypatch):
+    versions = []
+    for value in "new", "legacy", "pod-1", "pod-2":
+        monkeypatch.setenv("SHOP_CLIENT", value)
+        versions.append(globals_versions(*load("getenv('SHOP_CLIENT')"))["task"])
+    assert len(set(versions)) == 3
+    assert versions[2] == versions[3]
