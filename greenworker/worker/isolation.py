@@ -211,7 +211,7 @@ class Isolation:
         return table
 
     def _may_grow(self, name: str) -> bool:
-        if not self._baseline.is_prefork or has_fixed_concurrency(self.settings):
+        if has_fixed_concurrency(self.settings):
             return False
         return limits_of(self._app.tasks[name]).max_running is None
 

@@ -198,7 +198,7 @@ class Candidates:
         for module, library in UNPATCHED_ONLY.items():
             if self._is_patched and module in examined.modules:
                 self._table.propose(profile, Cause.NEEDS_PROCESS, f"it uses {library}")
-        if examined.has_own_connection and self._table.project.may_grow(profile.name):
+        if examined.has_own_connection and self._table.may_fill_database(profile):
             self._table.propose(profile, Cause.NEEDS_PROCESS, OWN_CONNECTIONS)
         for value in self.withheld:
             if examined.read_names.issuperset(_names_for(value)):

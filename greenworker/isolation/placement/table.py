@@ -104,6 +104,10 @@ class VerdictTable:
             return False
         return hazard.is_firm or self.setup.is_prefork
 
+    def may_fill_database(self, profile: Profile) -> bool:
+        """Return whether a name with a connection for each run is barred. Not if the user has asked for green runs."""
+        return not profile.is_declared_safe and self.project.may_grow(profile.name)
+
     def _change(self, profile: Profile, new: Verdict, note: str = "") -> None:
         """A ``note`` says where an adopted verdict comes from."""
         old = profile.verdict
@@ -194,16 +198,16 @@ class VerdictTable:
 
     def _recall(self, profile: Profile, note: str) -> None:
         history = self._histories[profile.name]
-        saved = [self._compare(profile.name, each) for each in history if not self._is_overruled(profile.name, each)]
+        saved = [self._compare(profile.name, each) for each in history if not self._is_overruled(profile, each)]
         recall = Recall(saved, self._first[profile.name], has_run=bool(profile.starts), now=time.time())
         new = decide(profile.verdict, recall, self.setup)
         if new.hazard is not None:
             self._hazards.add(new.hazard)
         self._change(profile, new, note)
 
-    def _is_overruled(self, name: str, verdict: Verdict) -> bool:
+    def _is_overruled(self, profile: Profile, verdict: Verdict) -> bool:
         if verdict.detail == OWN_CONNECTIONS:
-            return not self.project.may_grow(name)
+            return not self.may_fill_database(profile)
         return verdict.hazard is not None and not self.counts(verdict.hazard)
 
     def _compare(self, name: str, verdict: Verdict) -> Saved:

@@ -3,6 +3,7 @@
 import pytest
 
 from greenworker.base.resources import cpu_count
+from greenworker.isolation.placement.profiles import EXAMINED_RUNS
 from tests.support import speed
 from tests.support.execution.billing import CHANGING_LINE, SOURCE, billing, burst, run_until, verdict
 from tests.support.execution.isolation import isolation_of, pids
@@ -159,7 +160,7 @@ def test_new_worker_asks_its_neighbor(own_scene):
         with billing(own_scene, "-n", "second@lab", name="second", worker=elsewhere) as second:
             second.wait_for_line(r"Task tests.notify goes green: .* \((learned from |stored on the broker)")
             first.stop()
-            assert set(burst(own_scene, "notify")) == {second.pid}
+            assert burst(own_scene, "notify").count(second.pid) >= 20 - EXAMINED_RUNS
             assert verdict(own_scene, "bill")["place"] == "barred"
 
 

@@ -159,6 +159,7 @@ def test_bar_for_own_connections_ends_with_a_limit_or_with_new_code(start):
     learn(start(), Cause.NEEDS_PROCESS, detail=OWN_CONNECTIONS)
     assert causes(start())[0] is Cause.NEEDS_PROCESS
     assert causes(start(may_grow=lambda task: False))[0] is Cause.NEW
+    assert causes(start(Cause.BEGINS_GREEN))[0] is Cause.BEGINS_GREEN
     assert causes(start(edits={"shop_views": "new"}))[0] is Cause.REOPENED
 
 
