@@ -17,6 +17,8 @@ from greenworker.settings.model import Settings, SettingsWarning
 from greenworker.settings.named_workers import KEYS
 from greenworker.settings.table import INSTANCE_VARIABLE, ROW_BY_NAME
 
+NO_PLACE = re.compile(r"^[^[(]*[,*]|,$|^\S+\.py:\d+| at \S+:\d+")  # a list, a wildcard, or a file and line
+
 
 def find_warnings(shared: Settings, workers: Sequence[Settings]) -> Iterator[SettingsWarning]:
     """Compare ``shared``, to which no section has been applied, with the named ``workers`` that are to run."""
@@ -34,6 +36,10 @@ def find_warnings(shared: Settings, workers: Sequence[Settings]) -> Iterator[Set
     for path in map(Path, shared.files):
         yield from _misplaced_drop_in(path)
         yield from _unread_environment(path, shared)
+    for place in filter(NO_PLACE.search, shared.worker.shared_places):
+        text = f"{place} in shared_places ({shared.origin('worker', 'shared_places')}) matches no finding"
+        fix = "write one place on each line, such as shop.api.session.headers, without wildcards, files or line numbers"
+        yield SettingsWarning(text, fix)
 
 
 def covered_queues(shared: Settings) -> frozenset[str]:

@@ -9,9 +9,12 @@ from __future__ import annotations
 
 import functools
 import inspect
+import os
+import re
 import sys
 import types
 import zlib
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -20,6 +23,7 @@ from typing import Any
 
 from greenworker.green.patching import GREEN_POOLS
 from greenworker.green.unpatching import is_patched_by_project
+from greenworker.sharing.objects import read_attribute
 from greenworker.sharing.source import ProjectCode
 
 GEVENT_NAMES = frozenset({"spawn", "spawn_n", "Timeout", "with_timeout", "Pool", "Group", "GreenPool"})
@@ -37,6 +41,7 @@ LIBRARIES = {
     "pebble": ("ProcessPool",),
 }
 _STARTERS = frozenset(name for names in LIBRARIES.values() for name in names)
+_WORD = re.compile(r"[01]|[A-Za-z_]+|\w+(\.\w+)*\.[A-Z]\w*")  # such as "1", "legacy" or "shop.v2.Client"
 
 
 def process_use(task: Any) -> str:
@@ -67,8 +72,7 @@ def code_version(project: ProjectCode) -> str:
 
     Tasks often import modules only when they run, so it covers the whole folder of each module that is loaded.
     """
-    scopes = [vars(module) for module in list(sys.modules.values()) if type(module) is ModuleType]
-    folders = {Path(scope["__file__"]).parent for scope in scopes if _is_projects(scope, project)}
+    folders = {Path(scope["__file__"]).parent for scope in _loaded_scopes(project)}
     parts = {path.name for folder in sys.path for path in Path(folder).glob("*.dist-info")}
     for folder in folders:
         for path in folder.glob("*.py"):
@@ -81,6 +85,85 @@ def task_version(task: Any) -> str:
     """Return a checksum of the instructions and names in a task's own code."""
     parts = [(each.__code__.co_code, each.__code__.co_names) for each in _own_functions(task)]
     return f"{zlib.crc32(ascii(sorted(parts)).encode()):08x}"
+
+
+def globals_versions(tasks: Mapping[str, Any], project: ProjectCode) -> dict[str, str]:
+    """Return a checksum of what the settings have chosen for the globals that each task names. Call before any run.
+
+    It covers classes, the project's functions, booleans and words, also in ``settings.NAME`` and in the environment.
+    Other values, such as a container's name, may differ at each start.
+    """
+    environ = dict(os.environ)
+
+    @functools.cache
+    def choices_in(function: FunctionType) -> list[str]:
+        code = function.__code__
+        values = named_globals(function)
+        values += [read_attribute(holder, name) for name in names_in(code) if name.isupper() for holder in values]
+        choices = {_describe_choice(value, project) for value in values}
+        variables = [each for each in code.co_consts if type(each) is str and each.isupper() and each in environ]
+        choices.update(f"{name}={_describe_choice(environ[name], project)}" for name in variables)
+        return sorted(choices - {""})
+
+    versions = {}
+    for name, functions in reachable_functions(tasks, project).items():
+        choices = sorted((each.__qualname__, choices_in(each)) for each in functions if choices_in(each))
+        versions[name] = f"{zlib.crc32(ascii(choices).encode()):08x}"
+    return versions
+
+
+def _describe_choice(value: Any, project: ProjectCode) -> str:
+    if type(value) is bool:
+        return str(value)
+    if type(value) is str:
+        return value if _WORD.fullmatch(value) else ""
+    if type(value) is FunctionType:
+        is_own = _is_projects(value.__globals__, project)
+        return f"{value.__module__}.{value.__qualname__}" if is_own else ""
+    if type(value) is ModuleType:
+        return value.__name__ if _is_projects(vars(value), project) else ""
+    kind = value if issubclass(type(value), type) else type(value)
+    return "" if kind.__module__ == "builtins" else type.__repr__(kind)
+
+
+class CallGraph:
+    """Follows a task's calls by name alone, so a call of ``send`` leads to all the project's methods of that name.
+
+    It has only the modules that are loaded at its creation, so its answers do not depend on what has run since.
+    """
+
+    def __init__(self, tasks: Mapping[str, Any], project: ProjectCode) -> None:
+        self._tasks = tasks
+        self._project = project
+        self._scopes = _loaded_scopes(project)
+
+    def can_reach(self, task: str, function_name: str) -> bool:
+        """Return whether a task may call a function. A call through a registry or ``getattr`` does not show."""
+        pending = set(_own_functions(self._tasks[task]))
+        seen: set[FunctionType] = set()
+        while pending:
+            function = pending.pop()
+            seen.add(function)
+            names = names_in(function.__code__)
+            if function_name in names or function_name == function.__code__.co_name:
+                return True
+            pending.update(each for name in names for each in self._functions.get(name, ()) if each not in seen)
+        return False
+
+    @functools.cached_property
+    def _functions(self) -> dict[str, set[FunctionType]]:
+        """The project's functions and methods, by the names that they are called by."""
+        members = [member for scope in self._scopes for member in scope.copy().items()]
+        classes = {id(value): value for _, value in members if issubclass(type(value), type)}
+        members += [member for kind in classes.values() for member in vars(kind).copy().items()]
+        members += [(each.__name__, each) for task in self._tasks.values() for each in _own_functions(task)]
+        functions: dict[str, set[FunctionType]] = defaultdict(set)
+        for name, value in members:
+            function = value.__func__ if type(value) in (MethodType, staticmethod, classmethod) else value
+            if type(function) is FunctionType:
+                found = [each for each in (function, *_enclosed(function)) if type(each) is FunctionType]
+                functions[name].update(each for each in found if _is_projects(each.__globals__, self._project))
+        return functions
 
 
 def reachable_functions(tasks: Mapping[str, Any], project: ProjectCode) -> dict[str, set[FunctionType]]:
@@ -116,6 +199,12 @@ def named_globals(function: FunctionType) -> list[Any]:
 def names_in(code: CodeType) -> set[str]:
     """Return the globals, attributes and imports that the code names."""
     return set(code.co_names).union(*(names_in(each) for each in code.co_consts if isinstance(each, CodeType)))
+
+
+def _loaded_scopes(project: ProjectCode) -> list[dict[str, Any]]:
+    """Return the globals of each of the project's modules that has been imported."""
+    scopes = [vars(module) for module in list(sys.modules.values()) if type(module) is ModuleType]
+    return [scope for scope in scopes if _is_projects(scope, project)]
 
 
 def _is_projects(scope: Mapping[str, Any], project: ProjectCode) -> bool:
