@@ -19,6 +19,9 @@ This is the API of greenworker's own App; a Celery project keeps using Celery's.
 [Task options](task-options.md) lists the options of tasks and calls. `help()` shows more about many of these names,
 such as the errors that they raise.
 
+Import from `greenworker` itself, or from one of these modules: {modules}. All other modules are internal, and may change in
+any release.
+
 {contents}
 """
 
@@ -72,6 +75,8 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
         "greenworker.tracing.sentry.GreenworkerIntegration": "",
     },
 }
+# Public modules that have no entry above
+OTHER_MODULES = {f"greenworker.{name}" for name in ("control.node", "errors", "schedules", "signals", "testing")}
 # Members that need no entry, because they work like others or a guide describes them.
 MENTIONS: Mapping[str, str] = {
     "Task": """[The guide to hooks](../how-to/callbacks.md#hooks) describes `before_start`, `on_success`, `on_failure`,
@@ -105,12 +110,17 @@ SOURCE_REFERENCE = re.compile(r"\s\((see\s)?(app|consumer)/[\w/.]+\)")
 def page_text() -> str:
     """Return docs/reference/api.md. Raise ValueError if a listed name has no docstring."""
     titles = (*SECTIONS, "Signals", "Exceptions")
-    parts = [HEAD.format(contents=" · ".join(f"[{each}](#{each.lower().replace(' ', '-')})" for each in titles))]
+    parts = [HEAD.format(modules=_public_modules(), contents=" · ".join(f"[{each}](#{each.lower().replace(' ', '-')})" for each in titles))]
     for title, objects in SECTIONS.items():
         parts.append(f"## {title}\n")
         for path, members in objects.items():
             parts += _entries(path, members)
     return "\n".join([*parts, *_signals(), "", *_exceptions(), ""])
+
+
+def _public_modules() -> str:
+    modules = {path.rpartition(".")[0] for section in SECTIONS.values() for path in section} - {"greenworker"}
+    return ", ".join(f"`{name}`" for name in sorted(modules | OTHER_MODULES))
 
 
 def _entries(path: str, members: str) -> Iterator[str]:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from greenworker.app.remote.broadcast import by_node
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT
 from greenworker.app.remote.control import Control
+from greenworker.base.records import record
 from greenworker.cli import remote
 from greenworker.cli.project import SHOWN, client_app
 from greenworker.cli.replies import error_of, format_elapsed
@@ -65,6 +66,44 @@ def _query(control: Control, destination: list[str] | None, timeout: float) -> d
     return nodes
 
 
+@record
+class NodeStatus:
+    """A row of the table. A value is None if the node has not told it."""
+
+    running: int | None
+    slots: int | None
+    total: int
+    queues: Sequence[str] | None
+    paused: Collection[str]
+    is_quiet: bool
+    uptime: float
+    memory_kib: int | None
+    generation: int | None
+
+
+def _read_status(stats: Mapping[str, Any], active: object, queues: object) -> NodeStatus:
+    """Read a node's replies, which are in Celery's format. Celery's own nodes tell nothing about their consumer."""
+    pool = stats.get("pool") or {}
+    consumer = stats
+    for part in ("steps", "consumer", "tasks"):
+        consumer = consumer.get(part) or {}
+    running = len(active) if isinstance(active, list) else None
+    if running == MAX_LISTED_TASKS:  # the list may be truncated; only greenworker nodes report the full count
+        running = pool.get("busy", running)
+    memory_kib = (stats.get("rusage") or {}).get("maxrss")
+    return NodeStatus(
+        running=running,
+        slots=pool.get("max-concurrency"),
+        total=sum((stats.get("total") or {}).values()),
+        queues=[str(queue.get("name")) for queue in queues] if isinstance(queues, list) else None,
+        paused=consumer.get("paused") or (),
+        is_quiet=bool(consumer.get("quiet")),
+        uptime=float(stats.get("uptime") or 0),
+        memory_kib=memory_kib if isinstance(memory_kib, int) else None,
+        generation=stats.get("generation"),
+    )
+
+
 def _table(nodes: Mapping[str, Mapping[str, Any]]) -> Table:
     has_generations = any(isinstance(node[STATS], Mapping) and "generation" in node[STATS] for node in nodes.values())
     extra = ["Generation"] if has_generations else []
@@ -77,35 +116,18 @@ def _table(nodes: Mapping[str, Mapping[str, Any]]) -> Table:
         error = error_of(stats)
         if error is not None or not isinstance(stats, Mapping):
             table.add_row(name, "", "", Text(error or f"expected statistics, got {stats!r:.40}", "red"))
-            continue
-        pool = stats.get("pool") or {}
-        slots = pool.get("max-concurrency", "?")
-        running = len(active) if isinstance(active, list) else "?"
-        if running == MAX_LISTED_TASKS:  # the list may be truncated; only greenworker nodes report the full count
-            running = pool.get("busy", running)
-        state = _consumer_state(stats)
-        names = [_queue(queue, state.get("paused") or {}) for queue in queues] if isinstance(queues, list) else ["?"]
-        memory_kib = (stats.get("rusage") or {}).get("maxrss")
-        table.add_row(
-            name,
-            f"{running} of {slots}",
-            str(sum((stats.get("total") or {}).values())),
-            QUIET if state.get("quiet") else ", ".join(names),
-            format_elapsed(float(stats.get("uptime") or 0)),
-            f"{memory_kib // 1024} MiB" if isinstance(memory_kib, int) else "?",
-            *([str(stats.get("generation", ""))] if has_generations else []),
-        )
+        else:
+            table.add_row(*[name, *_cells(_read_status(stats, active, queues))][: len(table.columns)])
     return table
 
 
-def _consumer_state(stats: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the node's consumer state: ``paused`` queues and ``quiet``. Celery nodes do not report it."""
-    state: Any = stats
-    for part in ("steps", "consumer", "tasks"):
-        state = state.get(part) or {}
-    return dict(state)
-
-
-def _queue(queue: Mapping[str, Any], paused: Mapping[str, str]) -> str:
-    name = str(queue.get("name"))
-    return f"{name} (paused)" if name in paused else name
+def _cells(node: NodeStatus) -> list[str]:
+    queues = ["?"] if node.queues is None else node.queues
+    return [
+        " of ".join("?" if count is None else str(count) for count in (node.running, node.slots)),
+        str(node.total),
+        QUIET if node.is_quiet else ", ".join(f"{name} (paused)" if name in node.paused else name for name in queues),
+        format_elapsed(node.uptime),
+        "?" if node.memory_kib is None else f"{node.memory_kib // 1024} MiB",
+        "" if node.generation is None else str(node.generation),
+    ]

@@ -176,6 +176,7 @@ class Profile:
     green_running: int = 0  # without those that hang
     green_ended: int = 0  # since it last went green
     has_been_busy: bool = False
+    has_wavered: bool = False  # between the causes NEW and COMPUTES
     starts: deque[float] = field(default_factory=lambda: deque(maxlen=BUSY_TASKS))
     durations: deque[float] = field(default_factory=lambda: deque(maxlen=BUSY_TASKS))  # until it has been busy
     warm_up: WarmUp = field(default_factory=WarmUp)

@@ -112,7 +112,11 @@ class VerdictTable:
         """A ``note`` says where an adopted verdict comes from."""
         old = profile.verdict
         profile.verdict = new
-        if new.reason != old.reason:
+        # A name near the threshold goes back and forth between these two, which both keep it in children.
+        is_wavering = {old.cause, new.cause} == {Cause.NEW, Cause.COMPUTES}
+        is_repeated = is_wavering and profile.has_wavered
+        profile.has_wavered |= is_wavering
+        if new.reason != old.reason and not is_repeated:
             self.unannounced.append((profile.name, old, new, note))
         is_green = new.place is Place.GREEN
         if is_green == profile.is_green:

@@ -159,6 +159,17 @@ def test_the_mail_limit_is_named_and_its_section_works_for_any_name(shop):
             assert done.returncode == 0, done.stdout + done.stderr
 
 
+def test_the_mail_limit_is_named_before_the_concurrency_becomes_automatic(shop):
+    service = Service(seconds=0.2, is_mail=True)
+    with service.running() as host:
+        start(shop, "--isolation", "process", "-c", "2")
+        send(shop, EMAIL, host, 60)
+        wait_until(lambda: service.calls >= 40, 90.0)
+        report = shop.run_with_workers("doctor", "--timeout", "3s", "--write", "next.ini").stdout
+    assert f"but only 2 connect to {host} at once until you set its max_running" in " ".join(report.split())
+    assert "Each worker runs only 2 at once" in (shop.scene.folder / "next.ini").read_text()
+
+
 def test_without_a_limit_store_the_advice_on_mail_is_a_flag(open_scene):
     shop = Shop(open_scene("rabbitmq"), "celery")
     (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/holds"))

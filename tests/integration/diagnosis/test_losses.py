@@ -6,6 +6,8 @@ import re
 import shlex
 import subprocess
 import sys
+from dataclasses import fields
+from greenworker.diagnosis.vitals import NodeVitals, TaskVitals
 
 import pytest
 
@@ -199,3 +201,21 @@ def test_a_memory_budget_with_room_for_too_few_children_is_reported(shop):
     assert f"allows {cpu_count()} of the {4 * cpu_count()} children" in wait_for_value(
         lambda: warnings(doctor(shop), "isolation")
     )
+
+
+@pytest.mark.parametrize("isolation", ["auto", "green"])
+def test_a_receiver_that_fails_in_every_run_is_reported(shop, isolation):
+    start(shop, "--isolation", isolation)
+    run_all(shop, *[("audited",)] * 12)
+    report = doctor(shop)
+    assert warnings(report, "receivers").startswith("The signal receiver audit raised RuntimeError 12 time(s) in 12 runs")
+    assert not warnings(report)
+
+
+def test_the_records_have_a_field_for_all_that_a_worker_reports(shop):
+    """``read`` ignores unknown keys, so a misspelled one would silently leave its field at the default."""
+    start(shop)
+    run_all(shop, ("purge",))
+    reply = shop.scene.client.control.inspect(NODE, 20.0).vitals()
+    assert reply.keys() == {field.name for field in fields(NodeVitals)}
+    assert reply["tasks"]["shop.purge"].keys() == {field.name for field in fields(TaskVitals)}

@@ -7,7 +7,7 @@ import time
 
 import redis
 import requests
-from celery import Celery
+from celery import Celery, signals
 
 app = Celery("shop", broker=os.environ["BROKER"])
 app.conf.worker_disable_rate_limits = True  # which makes a section [limit *]
@@ -103,3 +103,14 @@ def load_prices():
 @app.task
 def quote():
     return prices["tea"]
+
+
+@app.task
+def audited():
+    pass
+
+
+@signals.task_prerun.connect
+def audit(task, **kwargs):
+    if task.name == audited.name:
+        raise RuntimeError("Working outside of application context")

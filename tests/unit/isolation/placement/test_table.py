@@ -55,6 +55,14 @@ def causes(table):
     return [each.verdict.cause for each in table.profiles.values()]
 
 
+def test_a_name_near_the_threshold_for_computing_is_logged_once(start, caplog):
+    table = start()
+    with caplog.at_level(logging.INFO):
+        for cause in [Cause.COMPUTES, Cause.NEW] * 3:
+            learn(table, cause)
+    assert caplog.messages == ["Task a stays in child processes: its runs compute too much to gain from green threads"]
+
+
 def test_processes_share_what_they_learn_and_a_bar_wins(start):
     first, second = start(), start()
     learn(first, Cause.FORK)
