@@ -114,6 +114,31 @@ ROWS = (
         r"(markdown\w*|mistune|bleach|html5lib|html2text|pybars|ply|pyparsing|cssutils)(\.|$)",
         "Text processors keep scratch data, but never wait.",
     ),
+    Row(
+        Scope.SCRATCH,
+        # Any module is covered, because libraries copy this code from Python's uuid or from the package uuid6.
+        r"module\.module$",
+        "A generator of ordered UUIDs keeps its last one, so that the next is larger.",
+        key=r"_last_(timestamp|(timestamp|counter)_v\d|v\d_timestamp)",
+    ),
+    Row(
+        Scope.SCRATCH,
+        r"ulid\.|snowflake\.SnowflakeGenerator$",
+        "These generators of ordered ids do the same.",
+        key="prev_(timestamp|randomness)|_ts|_seq",
+    ),
+    Row(
+        Scope.SCRATCH,
+        r"django\.db\.models\.fields\.related_descriptors$|type\.type$",  # The class is Django's UpdateQuery.
+        "Each instance of a django-multitenant model wraps these again. The wrappers ask the thread for its tenant.",
+        key="create_forward_many_to_many_manager|update_batch",
+    ),
+    Row(
+        Scope.SCRATCH,
+        r"llama_index\.CallbackManager$",
+        "It collects the ids of events, only for the handlers that trace them.",
+        key="_trace_map",
+    ),
 )
 
 

@@ -64,6 +64,7 @@ NEAREST_HOLDERS = 300  # The other waits compare only this many objects, nearest
 
 MAX_PLACES = 1_000  # that are remembered of one run
 ALWAYS_COMPARED_MODULES = {"builtins", "sys", "os", "logging"}
+DEFAULT_LOOP_FUNCTIONS = ("get_event_loop", "set_event_loop")  # Inside a running loop, the first stays in C.
 
 
 class Suspicion(NamedTuple):
@@ -85,6 +86,7 @@ class Comparison:
         self._is_connection_class: dict[int, bool] = {}  # by the id of the class
         self._written_cache_keys: set[object] = set()  # in Django's local-memory cache
         self._returned_connections = ReturnedConnections()
+        self._asyncio_functions: set[str] = set()  # the names of those in DEFAULT_LOOP_FUNCTIONS that it has entered
         # These three are by the hash of the place.
         self._changes: dict[int, list[Change]] = defaultdict(list)
         self._changed_under_lock: set[int] = set()
@@ -127,6 +129,8 @@ class Comparison:
         history = self._history
         history.add_function(frame, self._rules.project)
         module = module_of(frame)
+        if frame.f_code.co_name in DEFAULT_LOOP_FUNCTIONS and package_of(module) in ("asyncio", "greenworker"):
+            self._asyncio_functions.add(frame.f_code.co_name)
         if module not in history.project_modules:
             return
         # A call such as ``random.seed()`` counts as soon as it is in the source, even if this run skips its branch.
@@ -209,7 +213,14 @@ class Comparison:
         self._history.roots_with_suspicious_change.add(first.route.root_name())
         if first.old is objects.MISSING and not is_repeated:
             return None  # The key of a new entry may be the run's own, as in ``running[task_id]``.
+        root = first.route.root_name()
+        if not hazard.path and self._is_library(root):
+            hazard = hazard._replace(module=root)
         return Suspicion(hazard, is_confirmed=is_repeated)
+
+    def _is_library(self, module: str) -> bool:
+        path = objects.attributes_of(sys.modules.get(module)).get("__file__")
+        return type(path) is str and not self._rules.project.owns_module(module, path)
 
     def _is_connection(self, target: Any) -> bool:
         class_id = id(type(target))
@@ -219,9 +230,16 @@ class Comparison:
 
     def _needs_exclusive_use(self, target: Any, method: str) -> bool:
         """Return whether concurrent runs would read each other's replies, or move each other's position in a file."""
+        if method == "run_until_complete" and self._is_loop_of_all_green_runs(target):
+            # Runs can share that loop, but not a connection on it. Here the loop is the only sign of one.
+            return resources.has_asyncio_connection(self._snapshot.holders)
         if self._is_connection(target):
             return resources.is_stream(target)  # Datagrams, as for StatsD, cannot get mixed up.
         return method in ("seek", "readline") and resources.is_file(target)
+
+    def _is_loop_of_all_green_runs(self, loop: Any) -> bool:
+        """Return whether the run has got this loop from ``asyncio.get_event_loop()``: see green/aio/default_loop."""
+        return self._asyncio_functions == {"get_event_loop"} and resources.is_default_loop(loop)
 
     def _on_process_change(self, frame: FrameType, name: str) -> None:
         """Note a call such as ``os.umask()`` if the project makes it. Libraries are trusted with most of these."""

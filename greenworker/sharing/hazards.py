@@ -87,7 +87,7 @@ class Hazard(NamedTuple):
     # The rest are the fields of a SourceLine. They are repeated here because a hazard is saved as a flat list.
     path: str
     line: int
-    module: str
+    module: str  # Without a path, this is the library's module that has the place, if any.
     function: str
     function_line: int
     checksum: int
@@ -106,6 +106,11 @@ class Hazard(NamedTuple):
         return cls(task, kind, expression, is_firm, needs_restart, *line)
 
     @property
+    def is_inside_library(self) -> bool:
+        """Whether a library changes its own global, so that the project has no line to edit."""
+        return bool(self.module) and not self.path
+
+    @property
     def evidence(self) -> str:
         return f"{self.expression} at {self.path}:{self.line}" if self.path else self.expression
 
@@ -120,6 +125,12 @@ class Hazard(NamedTuple):
 
     @property
     def cure(self) -> str:
+        if self.is_inside_library:
+            return (
+                f"add the line 'shared_places = {self.expression}' to [worker], but only if the library keeps this "
+                "for its own bookkeeping. If it holds one run's data, such as a customer or a key, green runs would "
+                "get each other's, and this task needs isolation = process"
+            )
         cure = f"{KINDS[self.kind].cure}. Otherwise this task needs isolation = process"
         if self.kind in (SESSION, CONNECTION):
             cure += ". Children cannot share a connection that was opened at import, so open it in worker_process_init"

@@ -88,7 +88,9 @@ def _is_scratch_data(history: TaskHistory, place: Route) -> bool:
     for step in place.steps():
         if is_bookkeeping(Scope.SCRATCH, step.owner_names(), step.key):
             # If the project reads the attribute itself, as with ``parser.toc``, it could get another run's result.
-            is_used_by_project = step is place and str(place.key).lower() in history.lowercase_project_names
+            name = str(place.key).lower()
+            names = {name, name.removeprefix("_")}  # The project may read ``_trace_map`` through a property.
+            is_used_by_project = step is place and not names.isdisjoint(history.lowercase_project_names)
             return not is_used_by_project
     return False
 

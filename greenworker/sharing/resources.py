@@ -10,10 +10,12 @@ import os
 import re
 import socket
 import sys
+from collections.abc import Iterable
 from types import FrameType
 from typing import Any
 
 from greenworker.sharing import objects
+from greenworker.sharing.changes import Holder
 
 CONNECTION_CLASS = re.compile(
     r"_socket\.socket|sqlalchemy\.(Session|Connection)|pycurl\.Curl|asyncio\.AbstractEventLoop"
@@ -63,6 +65,34 @@ def is_stream(connection: Any) -> bool:
     # This reads ``connection.type`` through the built-in class, so that no property of a subclass runs.
     socket_type = vars(socket.SocketType)["type"].__get__(connection)
     return bool(socket_type == socket.SOCK_STREAM)
+
+
+def is_default_loop(loop: Any) -> bool:
+    """Return whether ``asyncio.get_event_loop()`` returns this loop, and would give one loop to all green tasks."""
+    if "nest_asyncio" in sys.modules:  # Each green task then gets a loop of its own.
+        return False
+    try:
+        return sys.modules["asyncio"].get_event_loop() is loop
+    except RuntimeError:  # No loop is set.
+        return False
+
+
+def has_asyncio_connection(holders: Iterable[Holder]) -> bool:
+    """Return whether any of these objects has a connection of asyncio, outside a pool."""
+    asyncio = sys.modules["asyncio"]
+    connection_classes = (asyncio.BaseTransport, asyncio.StreamWriter)
+    for holder in holders:
+        target = holder.get_object()
+        was_freed = type(target) is object
+        if was_freed:
+            continue
+        _, values = holder.reader.read(target)
+        if any(issubclass(type(value), connection_classes) for value in values):
+            # The walk does not enter other pools, but aiohttp calls its own a connector.
+            is_pooled = any("aiohttp.BaseConnector" in step.owner_classes for step in holder.route.steps())
+            if not is_pooled:
+                return True
+    return False
 
 
 def is_file(value: Any) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -11,8 +12,11 @@ from pathlib import Path
 import pytest
 
 from greenworker.sharing.hazards import Hazard, is_cleared
+from tests.support.celery_compat.celery_versions import install
 from tests.support.programs import load_program
-from tests.support.worker import environment
+from tests.support.worker import REPOSITORY, environment
+
+REWRITING_LIBRARIES = ("django-multitenant==4.1.1", "python-ulid==4.2.0", "snowflake-id==1.0.2", "uuid6==2025.0.1")
 
 
 def run_program(folder: Path, name: str, *arguments: str, **environ: str) -> None:
@@ -51,6 +55,22 @@ def test_hazards_and_harmless_habits(tmp_path: Path) -> None:
     assert "changes compared.logger.level in run after run. All tasks" in without_line.text
     assert without_line.evidence == "compared.logger.level"
     assert without_line.cure.endswith("add compared.logger.level to [worker] shared_places")
+
+
+def test_ordered_ids_and_the_shared_loop_are_harmless_but_their_lookalikes_are_not(tmp_path: Path) -> None:
+    found = check_tasks(tmp_path, "remembered")
+    assert "give each run its own object" in found["timestamp_of_the_project"].cure
+    in_library = found["library_with_a_global_of_its_own"]
+    assert in_library.cure.startswith(f"add the line 'shared_places = {in_library.expression}' to [worker], but only")
+    assert "green runs would get each other's" in in_library.cure
+
+
+@pytest.mark.packages
+@pytest.mark.parametrize("module", ["ordered_ids", "tenants"])
+def test_libraries_that_rewrite_their_globals_in_each_run(tmp_path: Path, module: str) -> None:
+    # The examination takes code outside a folder named "*-packages" for the project's.
+    packages = install("rewriting-packages", ["--no-deps", *REWRITING_LIBRARIES])
+    check_tasks(tmp_path, module, PYTHONPATH=os.pathsep.join(map(str, [tmp_path, REPOSITORY, packages])))
 
 
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="older versions have no lazy imports")
