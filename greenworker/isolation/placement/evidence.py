@@ -212,7 +212,12 @@ class Placement(Middleware):
             profile.blocks = Blocks(profile.green_ended, request.started_at)
         blocks = profile.blocks
         cause = blocks.add_block(
-            seconds, request.started_at, is_in_c=is_in_c, children=self.limits.children(), waited=profile.verdict.waited
+            seconds,
+            request.started_at,
+            is_in_c=is_in_c,
+            children=self.limits.children(),
+            waited=profile.verdict.waited,
+            running=profile.green_running,
         )
         if cause is not None:
             self.table.propose(profile, cause, f"{1000 * blocks.mean:.0f} ms")

@@ -41,6 +41,44 @@ def test_name_that_children_could_not_keep_up_with_stays_unless_it_blocks_for_lo
     assert first_move([2.0], waited=100.0) == (1, Cause.BLOCKS)
 
 
+def block(blocks, seconds, run, *, running, waited=0.0):
+    return blocks.add_block(seconds, run, is_in_c=False, children=64, waited=waited, running=running)
+
+
+def test_one_set_up_among_many_waiting_runs_moves_nothing():
+    """Each run builds a client and waits. The run that gets the first answer loads a tokenizer."""
+    blocks = Blocks(0, 1)
+    assert not any(block(blocks, 0.035, run, running=run) for run in range(1, 301))
+    assert block(blocks, 0.65, 7, running=300) is None
+    assert blocks.mean == pytest.approx(0.037, abs=0.001)
+    blocks.add_run(5.0)
+    assert block(blocks, 0.9, 8, running=2) is not None  # a second such run is no set-up
+
+
+def test_worst_run_decides_neither_the_average_nor_whether_children_keep_up():
+    assert first_move([0.04, 0, 0.65]) is None
+    assert first_move([*[0.04] * 20, 0.65], waited=1.0) is None
+
+
+def test_running_tasks_count_towards_the_average():
+    for running, cause in (5, Cause.BLOCKS), (300, None):
+        blocks = Blocks(0, 1)
+        block(blocks, 0.5, 1, running=running, waited=5.0)
+        assert block(blocks, 0.5, 2, running=running, waited=5.0) == cause
+
+
+def test_runs_that_block_again_and_again_move_before_any_has_ended():
+    blocks = Blocks(0, 1)
+    causes = [block(blocks, 0.1, run, running=20) for _ in range(3) for run in range(1, 21)]
+    assert Cause.BLOCKS in causes
+
+
+def test_only_one_early_long_block_beside_many_running_tasks_is_excused():
+    blocks = Blocks(0, 1)
+    assert [block(blocks, 3.0, run, running=300) for run in (1, 2)] == [None, Cause.BLOCKS]
+    assert block(Blocks(1_000, 1), 3.0, 1, running=300) == Cause.BLOCKS
+
+
 @pytest.mark.parametrize(
     ("usage", "gains"),
     [
