@@ -73,6 +73,22 @@ ROWS = (
         private_names={"asgiref.sync:SyncToAsync": "single_thread_executor"},
     ),
     Row(
+        name="anyio",
+        module="anyio._backends._asyncio",
+        kind=Kind.GREEN,
+        installer="anyio:install",
+        change="Each task has its own 40 threads for `anyio.to_thread`.",
+        reason="anyio has 40 threads for each event loop, however many tasks share it.",
+        loss="Tasks that share an event loop run only 40 such calls at once: raise the limiter's total_tokens",
+        code="integrations/anyio.py",
+        tested=Versions("anyio", "4.0", "4.16"),
+        patches={"anyio._backends._asyncio:AsyncIOBackend": "current_default_thread_limiter"},
+        private_names={
+            "anyio._backends._asyncio": "CapacityLimiter",
+            "anyio._backends._asyncio:AsyncIOBackend": "current_default_thread_limiter",
+        },
+    ),
+    Row(
         name="channels_redis",
         module="channels_redis.core",
         kind=Kind.GREEN,

@@ -6,7 +6,8 @@ Rules, for green pools:
   backlog waits unstarted, and not half done.
 * A batch is expected to keep the loop busy for BATCH_TIME, so that fast tasks share the round trips for acks and
   results. Tasks that mostly wait get longer batches, which hardly add to their run time.
-* While the loop is never idle, tasks still start, but not those of a name whose own tasks keep it busy.
+* While the loop is never idle, tasks still start, but not those of a name whose own tasks keep it busy. A name
+  whose coroutines queue up on a shared asyncio loop gets about one start for each iteration of that loop.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from collections.abc import Callable
 from typing import Any
 
 from greenworker.base.clock import Clock
+from greenworker.green.aio.lag import LOOP_LAG
 from greenworker.pool.base import Pool
 from greenworker.scheduling.stats import BATCH_TIME, TaskStats
 
@@ -179,6 +181,8 @@ class LoopPacer(Pacer):
         The running tasks may be polling for one that waits. So the answer is False once the name has had no start for
         as many seconds as it has running tasks, or for MAX_STARVATION.
         """
+        if now - stats.started_at < LOOP_LAG.of(stats.task.name):
+            return True
         running = stats.task.running
         is_computing = running >= MIN_RUNNING and stats.recent_load(now) >= COMPUTING_SHARE * running
         return is_computing and now - stats.started_at < min(running, MAX_STARVATION)

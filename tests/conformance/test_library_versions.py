@@ -38,6 +38,7 @@ TESTS = {
         f"{STREAMS}[aiohttp]",
         f"{STREAMS}[aiohttp_total]",
     ],
+    "anyio": [f"{LOOPS}::test_each_task_has_its_own_limit_for_anyio[gevent]"],
     "asgiref": [f"{HABITS}::test_each_task_has_a_thread_for_sync_to_async[gevent]"],
     "asyncssh": [f"{LOGINS}[asyncssh]"],
     "channels-redis": [f"{DRIVERS}::test_channels_redis_closes_only_the_connections_of_its_caller"],

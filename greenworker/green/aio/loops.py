@@ -19,15 +19,14 @@ from __future__ import annotations
 import asyncio
 import os
 import selectors
+import socket
 import sys
 import threading
 import time
 from asyncio.events import _get_running_loop, _set_running_loop
 from asyncio.tasks import _enter_task, _leave_task
-from collections import deque
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
-from contextvars import Context
+from contextlib import suppress
 from functools import partial, wraps
 from typing import Any, NamedTuple
 from weakref import ReferenceType, ref
@@ -36,12 +35,12 @@ import greenlet
 
 from greenworker.base.current import CURRENT, for_current_task
 from greenworker.green import unpatching
-from greenworker.green.aio.hub_calls import HubCalls
+from greenworker.green.aio.executor import NativeExecutor, run_in_green_thread
+from greenworker.green.aio.lag import LOOP_LAG
 from greenworker.green.aio.polling import patch_polling
 from greenworker.green.aio.tls_buffers import grow_tls_buffers_on_demand
 from greenworker.green.aio.turns import Turns
 from greenworker.green.base import Backend
-from greenworker.green.hub_process import HUB_PROCESS
 from greenworker.green.leftovers import instances_of
 from greenworker.green.shared import TIME_SLICE
 from greenworker.green.task_runs import run_of_slot
@@ -50,7 +49,6 @@ if sys.platform != "win32":
     from asyncio import unix_events
 
 FOREVER = 3_600.0  # seconds; the select timeout of an idle loop
-MAX_THREADS = 32  # for ``asyncio.to_thread``, per process; asyncio's own maximum per loop
 
 
 class AsyncioState(NamedTuple):
@@ -161,6 +159,7 @@ def _selector_class(backend: Backend, switcher: StateSwitcher) -> Any:
             self._waiter = backend.make_waiter()
             self.notify = self._waiter.notify
             self._resumed_at = time.monotonic()  # no other greenlet has run since then
+            self._selected_at = self._resumed_at  # the start of the loop's current iteration
 
         def select(self, timeout: float | None = None) -> Any:
             # Two of the three polls for a chunk find nothing, which the bare epoll object tells for far less.
@@ -168,16 +167,21 @@ def _selector_class(backend: Backend, switcher: StateSwitcher) -> Any:
             if timeout is None:
                 timeout = FOREVER
             if found or timeout <= 0:
-                self.yield_if_due()
+                self._selected_at = time.monotonic()
+                if self._selected_at - self._resumed_at > TIME_SLICE:
+                    self._wait(0.0)
                 switcher.watch()
                 return found
             # Waking early is harmless, and whole seconds let the waiter reuse its timer.
             self._wait(timeout // 1 or timeout)
+            self._selected_at = self._resumed_at
             return super().select(0)
 
         def yield_if_due(self) -> None:
-            """Yield to other greenlets if this loop has used up its time slice."""
-            if time.monotonic() - self._resumed_at > TIME_SLICE:
+            """Yield to other greenlets if this loop has used up its time slice. Call after a task's step."""
+            now = time.monotonic()
+            if now - self._resumed_at > TIME_SLICE:
+                LOOP_LAG.note(now - self._selected_at)
                 self._wait(0.0)
 
         def _wait(self, timeout: float) -> None:
@@ -268,6 +272,21 @@ def patch_asyncio(backend: Backend) -> None:
                 self._check_closed()
                 return threads.run(self, for_current_task(partial(func, *args)))
             return super().run_in_executor(executor, func, *args)  # type: ignore[no-any-return]
+
+        # In the executor, a lookup would use up its connect timeout while it waits behind the task's other calls.
+
+        async def getaddrinfo(
+            self, host: Any, port: Any, *, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0
+        ) -> Any:
+            return await self._look_up(socket.getaddrinfo, host, port, family, type, proto, flags)
+
+        async def getnameinfo(self, sockaddr: Any, flags: int = 0) -> Any:
+            return await self._look_up(socket.getnameinfo, sockaddr, flags)
+
+        def _look_up(self, function: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+            if thread_ident() != hub_thread:
+                return self.run_in_executor(None, function, *args)
+            return run_in_green_thread(self, for_current_task(partial(function, *args)))
 
         def add_signal_handler(self, sig: int, callback: Callable[..., object], *args: Any) -> None:
             """Raise RuntimeError, as in any non-main thread: the worker would stop receiving its signals."""
@@ -369,56 +388,6 @@ def _track_tasks_per_loop() -> None:
 
     process_tasks.add = add
     asyncio.all_tasks = tasks.all_tasks = all_tasks
-
-
-class NativeExecutor:
-    """The default executor of all loops: up to MAX_THREADS native threads, which exit when the queue is empty."""
-
-    def __init__(self, backend: Backend) -> None:
-        self._backend = backend
-        self._start_thread = backend.original("_thread", "start_new_thread")
-        self._thread_context: Callable[[], AbstractContextManager[None]] | None = None  # set on first use
-        self._pid = HUB_PROCESS.pid  # the worker whose hub that context uses
-        self._lock = backend.original("_thread", "allocate_lock")()  # guards the next two
-        self._calls: deque[Callable[[], None]] = deque()
-        self._count = 0
-
-    def run(self, loop: Any, function: Callable[[], Any]) -> asyncio.Future[Any]:
-        """Call ``function`` in a thread, and return a future of ``loop`` for its result or exception."""
-        if self._thread_context is None or self._pid != HUB_PROCESS.pid:
-            self._pid = HUB_PROCESS.pid
-            calls = HubCalls.of_executor[self._pid] = HubCalls(self._backend)
-            self._thread_context = self._backend.share_with_threads(calls.share)
-        future: asyncio.Future[Any] = loop.create_future()
-        call = partial(self._work, loop, future, function)
-        with self._lock:
-            if self._count < MAX_THREADS:
-                self._start_thread(self._serve, (self._thread_context,))
-                self._count += 1
-            self._calls.append(call)
-        return future
-
-    def _serve(self, thread_context: Callable[[], AbstractContextManager[None]]) -> None:
-        with thread_context():
-            while True:
-                with self._lock:
-                    if not self._calls:
-                        self._count -= 1
-                        return
-                    call = self._calls.popleft()
-                Context().run(call)
-                del call  # so that its arguments are not finalized under the lock
-
-    @staticmethod
-    def _work(loop: Any, future: asyncio.Future[Any], function: Callable[[], Any]) -> None:
-        if future.cancelled():
-            return
-        try:
-            settle = partial(future.set_result, function())
-        except BaseException as exc:  # re-raised in the awaiting coroutine
-            settle = partial(future.set_exception, exc)
-        with suppress(RuntimeError):  # the loop was closed
-            loop.call_soon_threadsafe(lambda: None if future.done() else settle())
 
 
 def _wait_for_children_by_waitpid() -> None:

@@ -1,12 +1,16 @@
 """Checks of the scheduler's pacing with a real event loop and a fake clock. The arguments name those to run."""
 
+import asyncio
 import sys
 import time
 from functools import partial
 from types import SimpleNamespace
 
 from greenworker.adaptive.policy import ConcurrencyPolicy
+from greenworker.base.current import CURRENT
+from greenworker.green.aio.lag import LOOP_LAG
 from greenworker.green.backends import get_backend
+from greenworker.green.shared import TIME_SLICE
 from greenworker.pool.base import CAPABILITIES
 from greenworker.pool.slots import SlotPool
 from greenworker.scheduling import pacer
@@ -192,6 +196,31 @@ def a_name_that_keeps_the_loop_busy_gets_few_more_starts():
     wait_until(lambda: bench.gate.inside == 200)
     assert len(bench.started) == 200 + pacer.MIN_RUNNING + 1  # the last after two seconds
     done.append(True)
+    bench.finish()
+
+
+def coroutines_do_not_pile_up_on_the_shared_loop():
+    bench, done = Bench(), []
+
+    async def compute():
+        while not done:
+            until = time.thread_time() + 2 * TIME_SLICE
+            while time.thread_time() < until:
+                pass
+            await asyncio.sleep(0)
+
+    def body(run):
+        CURRENT.set(SimpleNamespace(run=run))
+        asyncio.get_event_loop().run_until_complete(compute())
+
+    bench.submit("async", 200, body)
+    wait_until(lambda: LOOP_LAG.of("async"))
+    bench.submit("a", 200)
+    checks = 30  # they are all punctual, and the last would start 1,024 tasks
+    bench.advance(checks * pacer.CHECK_INTERVAL)
+    started = len(bench.started)
+    done.append(True)
+    assert 200 < started <= 200 + 2 * checks, started
     bench.finish()
 
 

@@ -79,8 +79,18 @@ def test_blocking_function_in_native_thread_does_not_block_hub(pool: str) -> Non
 
 
 @green_pools
-def test_all_loops_share_a_bounded_number_of_native_threads(pool: str) -> None:
+def test_each_loop_has_a_bounded_number_of_native_threads(pool: str) -> None:
     run_patched(pool, load_program("event_loops/bounded_threads"))
+
+
+@green_pools
+def test_threads_and_lookups_of_one_task_do_not_wait_for_others(pool: str) -> None:
+    run_patched(pool, load_program("event_loops/threads_of_each_task"))
+
+
+@green_pools
+def test_each_task_has_its_own_limit_for_anyio(pool: str) -> None:
+    run_patched(pool, load_program("event_loops/with_anyio"))
 
 
 @green_pools
