@@ -60,6 +60,7 @@ SHORT_TASK_POOLS = (PREFORK(2), PREFORK(32), *THREADED_POOLS)  # more children o
 WIDE_POOLS = (*map(PREFORK, (32, 48, 64, 90)), *THREADED_POOLS)  # two children would deliver ten webhooks a second
 NO_FLAGS, CELERY_NO_FLAGS, BEST_FIXED = "greenworker (no flags)", "celery (no flags)", "celery (-c 20)"
 CELERY_THREADS, THREAD_SAFE = "celery (-P threads -c N)", "greenworker (--thread-safe -c N)"
+GRAPH_THREADS, GRAPH_THREAD_SAFE = "celery (LangGraph, -P threads)", "greenworker (LangGraph, --thread-safe)"
 NO_DISK = "greenworker (no disk)"
 BROKERS = {"RabbitMQ": "rabbitmq", "Redis": "redis", "the embedded broker": "embedded"}
 ON_POSTGRESQL = "greenworker (PostgreSQL)"
@@ -342,15 +343,19 @@ def live_cell(title: str, most_wait: float, service: Service, arrivals: live.Arr
     return Cell(title, measure, contenders, (goal,), once=True, learned_from=f"{options['counted_from']} s of traffic")
 
 
-def slow_calls_cell(count: int, others: Sequence[str], *goals: Goal) -> Cell:
+def as_fast_as_threads(ours: str, celerys: str) -> Goal:
     def compare(medians: Medians) -> float:
-        return medians[THREAD_SAFE][slow_calls.SECONDS] / medians[CELERY_THREADS][slow_calls.SECONDS]
+        return medians[ours][slow_calls.SECONDS] / medians[celerys][slow_calls.SECONDS]
 
+    return Goal("times the seconds of Celery's threads", compare, most=1.1)
+
+
+def slow_calls_cell(count: int, others: Sequence[str], *goals: Goal) -> Cell:
     return Cell(
         f"{count:,} calls of 20 to 40 s",
-        partial(slow_calls.backlog, count=count),
+        partial(slow_calls.backlog, count=count, slots=count, seconds=(20.0, 40.0)),
         (THREAD_SAFE, CELERY_THREADS, *others),
-        (Goal("times the seconds of Celery's threads", compare, most=1.1), *goals),
+        (as_fast_as_threads(THREAD_SAFE, CELERY_THREADS), *goals),
         once=True,
     )
 
@@ -606,6 +611,13 @@ CELLS = {
         Goal(slow_calls.PEAK, read(THREAD_SAFE, slow_calls.PEAK), most=150 * MIB / memory.MEGABYTE),
     ),
     "slow-calls-2000": slow_calls_cell(2_000, ()),
+    "slow-calls-langgraph": Cell(
+        "1,500 calls of 3 to 10 s through LangGraph, 500 at once",
+        partial(slow_calls.backlog, count=1_500, slots=500, seconds=(3.0, 10.0)),
+        (GRAPH_THREAD_SAFE, GRAPH_THREADS),
+        (as_fast_as_threads(GRAPH_THREAD_SAFE, GRAPH_THREADS),),
+        once=True,
+    ),
     "deploys": Cell(
         "Eight task names, four calls of 2 s a second: five starts without a disk, each with 40 tasks queued",
         deploys.five_starts,

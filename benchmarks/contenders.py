@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from benchmarks.environments import CONDA, OWN, WITH_OPENAI
+from benchmarks.environments import CONDA, OWN, WITH_LANGGRAPH, WITH_OPENAI
 
 GREEN = "python -m gevent.monkey --module"
 GREENWORKER = "greenworker worker -A benchmarks.apps.greenworker:app -c {slots} -l WARNING"
@@ -18,6 +18,7 @@ POOLED_SHOP = SHOP.replace("shop.celery", "shop.pooled")
 OFFICE = "-A benchmarks.apps.office.celery worker"
 SQLALCHEMY = "-A benchmarks.apps.celery_sqlalchemy worker -c 2"
 ASSISTANT = "-A benchmarks.apps.assistant worker"
+GRAPH = "-A benchmarks.apps.graph worker"
 ALONE = "--without-gossip --without-mingle --without-heartbeat"
 DRAMATIQ = "dramatiq-gevent -p 1 -t {slots}"
 TASKIQ = "taskiq worker benchmarks.apps.taskiq:broker --workers 1 --max-async-tasks {slots} --no-parse"
@@ -195,6 +196,12 @@ CONTENDERS = {
         f"greenworker ({title})": Contender(WITH_OPENAI, f"greenworker {ASSISTANT} {flags}", package="greenworker")
         for title, flags in ASSISTANT_FLAGS.items()
     },
+    "celery (LangGraph, -P threads)": Contender(
+        WITH_LANGGRAPH, f"celery {GRAPH} -P threads -c {{slots}}", package="celery"
+    ),
+    "greenworker (LangGraph, --thread-safe)": Contender(
+        WITH_LANGGRAPH, f"greenworker {GRAPH} --thread-safe -c {{slots}}", package="greenworker"
+    ),
     "greenworker (SQLAlchemy, 2)": Contender("greenworker", f"greenworker {SQLALCHEMY}"),
     "celery (SQLAlchemy, 2)": Contender("greenworker", f"celery {SQLALCHEMY}", package="celery"),
     "greenworker": _GREENWORKER,

@@ -28,6 +28,7 @@ DJANGO = ("django", "psycopg[binary]", "requests", "httpx")
 # Not the extra "redis", which may refuse the version in .venv
 FOR_COMMITS = ("packaging", "redis", "django-tasks", "aiohttp", *DJANGO)
 WITH_OPENAI = f"{OWN}-openai"  # Celery runs there too, so that both workers load the same packages
+WITH_LANGGRAPH = f"{OWN}-langgraph"  # likewise
 REQUIREMENTS = {
     "arq": ("arq", "httpx"),
     "celery": ("celery[redis]", "gevent"),
@@ -54,6 +55,8 @@ def programs(name: str) -> Path:
     ours = ("--editable", f"{workplace(name)}[celery,fast]", *FOR_COMMITS)
     if name == WITH_OPENAI:
         ours += ("openai",)
+    elif name == WITH_LANGGRAPH:
+        ours += ("langgraph", "langchain-openai")
     requirements = ours if name.startswith(OWN) else REQUIREMENTS[name.removesuffix(CONDA)]
     made, wanted = folder / "made", " ".join(requirements)  # the file says what was installed
     if not made.exists() or made.read_text() != wanted:

@@ -1,4 +1,4 @@
-"""A backlog of calls to a language model through the openai SDK, on a worker that has learned nothing yet."""
+"""A backlog of calls to a language model, on a worker that has learned nothing yet."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from benchmarks.processors import on_at_most
 from benchmarks.servers import BACKLOG, HOST, in_thread
 from benchmarks.trial import Figures, Trial
 
-MIN_SECONDS, MAX_SECONDS = 20.0, 40.0  # of a call
 CORES = 2  # a worker without flags starts with one task for each
 TIMEOUT = 600.0
 SAMPLE_INTERVAL = 0.5
@@ -53,24 +52,25 @@ class Model(asyncio.Protocol):
             self._answered_at.append(time.monotonic())
 
 
-def backlog(trial: Trial, *, count: int) -> Figures:
-    """Start a worker into ``count`` queued calls. The seconds count from its command."""
+def backlog(trial: Trial, *, count: int, slots: int, seconds: tuple[float, float]) -> Figures:
+    """Start a worker into ``count`` queued calls, which take between so many ``seconds``. Time it from its command."""
     answered_at: list[float] = []
     durations = random.Random(0)
     with (
-        trial.stand("redis", slots=count) as stand,
+        trial.stand("redis", slots=slots) as stand,
         closing(Celery(broker=stand.broker)) as client,
         in_thread(lambda loop: loop.create_server(lambda: Model(answered_at), HOST, 0, backlog=BACKLOG)) as port,
     ):
         stand.processors = on_at_most(CORES)
         stand.environ["BENCH_SERVER"] = f"{HOST}:{port}"
+        stand.environ["LANGSMITH_TRACING"] = stand.environ["LANGCHAIN_TRACING_V2"] = "false"
         for _ in range(count):
-            client.send_task("ask", [f"Think for {durations.uniform(MIN_SECONDS, MAX_SECONDS):.2f} s"])
+            client.send_task("ask", [f"Think for {durations.uniform(*seconds):.2f} s"])
         with stand.worker() as worker:
             peak_bytes = 0
             while not worker.wait(lambda: len(answered_at) >= count, SAMPLE_INTERVAL):
                 if time.monotonic() > worker.started_at + TIMEOUT:
                     raise RuntimeError(f"expected {count} answers within {TIMEOUT:g} s, got {len(answered_at)}")
                 peak_bytes = max(peak_bytes, worker.pss_bytes())
-    seconds = [each - worker.started_at for each in answered_at]
-    return {SECONDS: max(seconds), FIRST_MINUTE: sum(each <= 60 for each in seconds), PEAK: peak_bytes / MEGABYTE}
+    ends = [each - worker.started_at for each in answered_at]
+    return {SECONDS: max(ends), FIRST_MINUTE: sum(each <= 60 for each in ends), PEAK: peak_bytes / MEGABYTE}
