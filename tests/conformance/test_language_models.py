@@ -32,7 +32,7 @@ TASKS = {
 BACKLOG = 100  # more than the threads of asyncio and of anyio together
 MODEL_SECONDS = 10.0
 
-pytestmark = [pytest.mark.packages, pytest.mark.timeout(1200), pytest.mark.parametrize("library", TASKS)]
+pytestmark = [pytest.mark.packages, pytest.mark.timeout(1200)]
 
 
 @contextmanager
@@ -50,6 +50,10 @@ def worker_with(scene: Scene, library: str, *arguments: str) -> Iterator[Worker]
             yield worker
 
 
+def names_of(library: str) -> list[str]:
+    return [f"with_{library}.{task}" for task in TASKS[library]]
+
+
 def new_prompt() -> list[str]:
     """The examination overlooks a value that a library sets if it is the same in all runs."""
     return [f"warm-up-{time.monotonic_ns()} for 0.3 s"]
@@ -64,26 +68,36 @@ def run_backlog(scene: Scene, name: str, seconds: float) -> list[dict[str, float
     return runs
 
 
+@pytest.mark.parametrize("library", TASKS)
 def test_library_goes_green_without_flags(open_scene: OpenScene, library: str) -> None:
     scene = open_scene("redis", results="redis")
     with worker_with(scene, library) as worker:
-        promote(scene, dict.fromkeys(TASKS[library], new_prompt))
-        for name in TASKS[library]:
+        promote(scene, dict.fromkeys(names_of(library), new_prompt))
+        for name in names_of(library):
             runs = run_backlog(scene, name, 1.0)
             assert sum(run["pid"] == worker.pid for run in runs) > BACKLOG / 2, causes_of(scene, [name])
-        assert green_names(scene) >= set(TASKS[library]), causes_of(scene, TASKS[library])
+        assert green_names(scene) >= set(names_of(library)), causes_of(scene, names_of(library))
         assert isolation_of(scene)["shared_state"] == []
 
 
+@pytest.mark.parametrize("library", TASKS)
 def test_thread_safe_library_runs_a_backlog_at_once(open_scene: OpenScene, library: str) -> None:
     scene = open_scene("redis", results="redis")
     with worker_with(scene, library, "--thread-safe", "-c", str(BACKLOG)) as worker:
-        for name in TASKS[library]:
+        for name in names_of(library):
             runs = run_backlog(scene, name, MODEL_SECONDS)
             assert len({run["pid"] for run in runs} - {worker.pid}) <= 2, causes_of(scene, [name])
             # A tool waits as long as the model. A run that had to wait for a thread would take one more such time.
             shortest = min(run["ended"] - run["began"] for run in runs)
             whole = max(run["ended"] for run in runs) - min(run["began"] for run in runs)
             at_most(whole - shortest, MODEL_SECONDS, f"seconds that the backlog of {name} took beyond one run")
-        promote(scene, dict.fromkeys(TASKS[library], new_prompt))
+        promote(scene, dict.fromkeys(names_of(library), new_prompt))
         assert isolation_of(scene)["shared_state"] == []
+
+
+def test_task_that_reads_the_shared_trace_of_llama_index_stays_in_children(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", results="redis")
+    with worker_with(scene, "llama_index"):
+        promote(scene, {"with_llama_index.reads_the_trace": new_prompt}, cause="shares")
+        (finding,) = isolation_of(scene)["shared_state"]
+    assert finding["expression"].endswith("._trace_map")

@@ -83,5 +83,6 @@ def open_gate_after_all():
 executor._start_thread = start_only_two
 gate.acquire()
 run_tasks(*[partial(asyncio.run, call_twice()) for _ in range(10)], open_gate_after_all)
-assert (len(inside), len(set(inside))) == (20, 2)
+assert len(inside) == 20
+assert len(set(inside)) <= 2  # one thread may do it all before the other is scheduled
 wait_until(lambda: not (executor._count or executor._queues), what="nothing is left")

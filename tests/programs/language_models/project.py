@@ -15,7 +15,7 @@ app = Celery("project", broker=os.environ["BROKER"], backend=os.environ["BACKEND
 def task(body):
     """Register a task that also returns where and when it ran."""
 
-    @app.task(name=body.__name__)
+    @app.task
     @functools.wraps(body)
     def timed(prompt):
         began = time.monotonic()

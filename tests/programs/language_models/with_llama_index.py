@@ -23,3 +23,10 @@ def query(prompt):
 @task
 def function_agent(prompt):
     return asyncio.run(ask_agent(prompt))
+
+
+@task
+def reads_the_trace(prompt):
+    """This would get the events of other runs."""
+    engine.query(prompt)
+    return len(engine.callback_manager.trace_map)
