@@ -65,6 +65,7 @@ ROWS = (
         "These manage pools and caches for many threads.",
     ),
     Row(Scope.CLASS, r".*(Pool|PoolManager|Queue|BaseCache)$", "Pools, queues and caches are made for sharing."),
+    Row(Scope.CLASS, r"aiohttp\.BaseConnector$", "This is aiohttp's pool."),
     Row(Scope.CLASS, r".*(AdaptersMap$|enum\.)", "psycopg's adapters and enumerations cache their lookups."),
     Row(
         Scope.CLASS,

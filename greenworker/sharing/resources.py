@@ -78,7 +78,7 @@ def is_default_loop(loop: Any) -> bool:
 
 
 def has_asyncio_connection(holders: Iterable[Holder]) -> bool:
-    """Return whether any of these objects has a connection of asyncio, outside a pool."""
+    """Return whether any of these objects has a connection of asyncio. A snapshot does not look into pools."""
     asyncio = sys.modules["asyncio"]
     connection_classes = (asyncio.BaseTransport, asyncio.StreamWriter)
     for holder in holders:
@@ -88,10 +88,7 @@ def has_asyncio_connection(holders: Iterable[Holder]) -> bool:
             continue
         _, values = holder.reader.read(target)
         if any(issubclass(type(value), connection_classes) for value in values):
-            # The walk does not enter other pools, but aiohttp calls its own a connector.
-            is_pooled = any("aiohttp.BaseConnector" in step.owner_classes for step in holder.route.steps())
-            if not is_pooled:
-                return True
+            return True
     return False
 
 

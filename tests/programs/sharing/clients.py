@@ -1,10 +1,14 @@
 """Tasks that use common libraries. Each task's docstring has the place that it must report, if any."""
 
+import asyncio
+import atexit
 import os
 import threading
 import uuid
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+import aiohttp
+import asyncpg
 import botocore.session
 import django
 import flask
@@ -75,6 +79,8 @@ template = Engine().from_string("{% for each in rows %}{{ each }}{% endfor %}")
 engine = sqlalchemy.create_engine(site.config["SQLALCHEMY_DATABASE_URI"])
 other_engine = sqlalchemy.create_engine(engine.url)
 last_checkout = {}
+asyncio.set_event_loop(asyncio.new_event_loop())
+web = single_connection = None
 
 
 @sqlalchemy.event.listens_for(engine, "checkout")
@@ -182,3 +188,30 @@ def in_flask(n):
         flask.g.customer = n
         db.session.execute(sqlalchemy.select(sqlalchemy.literal(flask.render_template_string("{{ g.customer }}"))))
         db.session.commit()
+
+
+async def fetch(**headers):
+    global web
+    if web is None:
+        web = aiohttp.ClientSession()
+        atexit.register(asyncio.get_running_loop().run_until_complete, web.close())
+    async with web.get(URL, headers=headers) as response:
+        await response.read()
+
+
+async def query():
+    global single_connection
+    if single_connection is None:
+        single_connection = await asyncpg.connect(POSTGRESQL)
+    await single_connection.fetchval("SELECT 1")
+
+
+@app.task
+def aiohttp_session_on_the_default_loop(n):
+    asyncio.get_event_loop().run_until_complete(fetch(customer=str(n)))
+
+
+@app.task
+def asyncpg_connection_on_the_default_loop(n):
+    """clients.web._loop"""
+    asyncio.get_event_loop().run_until_complete(query())
