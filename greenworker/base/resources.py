@@ -16,6 +16,7 @@ from greenworker.base.platforms import IS_LINUX
 if sys.platform != "win32":
     import resource
 
+STARVED = 0.6  # the share of its time for which a process that lacks CPU time waits for a core
 GROUPS, ROOT = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
 _PAGE_BYTES = mmap.PAGESIZE
 _LISTENING = "0A"  # a state in /proc/net/tcp

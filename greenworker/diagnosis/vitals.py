@@ -7,8 +7,7 @@ from dataclasses import field
 from typing import NamedTuple
 
 from greenworker.base.records import record
-
-STARVED = 0.6  # the share of its time for which a process that lacks CPU time waits for a core
+from greenworker.base.resources import STARVED
 
 
 class Point(NamedTuple):

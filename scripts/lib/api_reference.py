@@ -110,7 +110,12 @@ SOURCE_REFERENCE = re.compile(r"\s\((see\s)?(app|consumer)/[\w/.]+\)")
 def page_text() -> str:
     """Return docs/reference/api.md. Raise ValueError if a listed name has no docstring."""
     titles = (*SECTIONS, "Signals", "Exceptions")
-    parts = [HEAD.format(modules=_public_modules(), contents=" · ".join(f"[{each}](#{each.lower().replace(' ', '-')})" for each in titles))]
+    parts = [
+        HEAD.format(
+            modules=_public_modules(),
+            contents=" · ".join(f"[{each}](#{each.lower().replace(' ', '-')})" for each in titles),
+        )
+    ]
     for title, objects in SECTIONS.items():
         parts.append(f"## {title}\n")
         for path, members in objects.items():

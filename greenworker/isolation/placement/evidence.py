@@ -10,11 +10,12 @@ from functools import partial
 
 from greenworker.app.context import CURRENT
 from greenworker.base.clock import Timer
+from greenworker.base.resources import STARVED
 from greenworker.execution.middleware import Hook, Middleware
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded
 from greenworker.execution.request import Request, current_request
 from greenworker.green.base import Backend
-from greenworker.green.block_timer import block_timer
+from greenworker.green.block_timer import block_timer, cpu_wait
 from greenworker.green.fork_watch import watch_forks
 from greenworker.isolation.children.limits import ChildLimits
 from greenworker.isolation.children.process import ChildProcess
@@ -67,6 +68,9 @@ class Placement(Middleware):
         self._watch_gevent_use = watch_gevent_use
         self._hanging: set[Request] = set()  # they have been counted as failures
         self._is_checking = False
+        self._is_starved = False  # of CPU time, between the last two scans
+        self._scanned_at = time.monotonic()
+        self._cpu_wait = cpu_wait("self")
         self._scan_at = 0.0
 
     def start(self) -> None:
@@ -261,6 +265,10 @@ class Placement(Middleware):
     def _scan(self, running: Sequence[Request], now: float) -> None:
         """Count the runs that hang, correct ``green_running`` for tasks that never ran, and repeat examinations."""
         self._hanging.intersection_update(running)
+        waited = cpu_wait("self")
+        self._is_starved = waited - self._cpu_wait >= STARVED * (now - self._scanned_at)
+        self._cpu_wait = waited
+        self._scanned_at = now
         green = Counter(each.name for each in running if each.child is None and each not in self._hanging)
         for name, profile in self._profiles.items():
             profile.green_running = green[name]
@@ -284,6 +292,9 @@ class Placement(Middleware):
             self._count_run(request, profile, hang_symptom(request))
 
     def _report_hang(self, request: Request, profile: Profile, seconds: float) -> None:
+        if self._is_starved:
+            logger.warning("Task %s has run for %.0f s, probably because the worker lacks CPU time", request, seconds)
+            return
         line = self._locate(request) or "an unknown line"
         profile.hang = Hang(request.id, line) if request.child is None else None
         logger.warning(

@@ -7,12 +7,12 @@ import shlex
 import subprocess
 import sys
 from dataclasses import fields
-from greenworker.diagnosis.vitals import NodeVitals, TaskVitals
 
 import pytest
 
 from benchmarks.services import Service
 from greenworker.base.resources import cpu_count
+from greenworker.diagnosis.vitals import NodeVitals, TaskVitals
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -208,7 +208,9 @@ def test_a_receiver_that_fails_in_every_run_is_reported(shop, isolation):
     start(shop, "--isolation", isolation)
     run_all(shop, *[("audited",)] * 12)
     report = doctor(shop)
-    assert warnings(report, "receivers").startswith("The signal receiver audit raised RuntimeError 12 time(s) in 12 runs")
+    assert warnings(report, "receivers").startswith(
+        "The signal receiver audit raised RuntimeError 12 time(s) in 12 runs"
+    )
     assert not warnings(report)
 
 
