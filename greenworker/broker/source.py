@@ -20,6 +20,7 @@ from typing import Any, Protocol
 
 from greenworker.base.records import record
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
+from greenworker.broker.search import Search, SearchResult
 from greenworker.green.base import LoopWaiter
 
 # With at least this much ``prefetch_bytes``, the full prefetch applies from the start. With less, the prefetch ramps
@@ -163,6 +164,13 @@ class Source(Protocol):
         This replaces the earlier limits. kombu's transports ignore it.
         """
         return
+
+    def search(self, search: Search) -> SearchResult | None:
+        """Take the messages that ``search`` asks for, whatever the prefetch, and pass them to ``on_delivery``.
+
+        Return None if the queue was not searched. Only brokers that can release a message can search.
+        """
+        return None
 
     def can_hand_back(self, queue: str) -> bool:
         """Return whether messages that are published to ``queue`` again now would be its next, and would stay there."""

@@ -3,8 +3,9 @@
 The count covers:
 
 * the messages that do not wait for a slot, such as those of running tasks with late acks;
-* as many more as have finished in the last HORIZON seconds, but at least a sixteenth of the slots, or MIN_AHEAD;
-* the tasks that the scheduler holds, so that others can pass them: see ``scheduling/look_ahead``.
+* as many more as have finished in the last HORIZON seconds, but at least a sixteenth of the slots, or MIN_AHEAD. Only
+  RabbitMQ deals out a burst in turns, so elsewhere an idle worker begins with MIN_PULLED, and takes more as tasks start;
+* the tasks that the scheduler holds, so that other queues are not held up: see ``scheduling/look_ahead``.
 
 So while tasks start as they arrive, the count keeps growing up to its bound, and tasks that wait for queued ones get
 them. It grows at once, with a margin, and shrinks rarely, because a change takes round trips on RabbitMQ.
@@ -34,6 +35,7 @@ from greenworker.settings.baseline import baseline_of
 
 HORIZON = 2.0  # seconds of work
 MIN_AHEAD = 64  # enough to keep the acks of a burst of fast tasks batched
+MIN_PULLED = 4  # messages
 FILL_ROUNDS = 16  # with early acks, this many round trips to the broker fill an idle pool of any size
 INTERVAL = 0.02  # seconds between updates
 SLOW_INTERVAL = 0.25  # seconds between updates while the pool is full, and between reviews of the held tasks
@@ -61,17 +63,19 @@ class Load(NamedTuple):
 class Pacer:
     """Computes ``count``. With ``looks_ahead`` off, it covers only the tasks that can start now.
 
-    If it ``is_cautious``, only finished tasks make it take more ahead than prefork does.
+    If it ``is_cautious``, only finished tasks make it take more ahead than prefork does. If it ``pulls``, the first
+    worker to ask could get a whole burst, so it takes no more ahead than half of what is running.
     """
 
-    def __init__(self, slots: int, *, looks_ahead: bool = True, is_cautious: bool = False) -> None:
+    def __init__(self, slots: int, *, looks_ahead: bool = True, is_cautious: bool = False, pulls: bool = False) -> None:
+        self._pulls = pulls
         self._looks_ahead = looks_ahead
         self._is_cautious = is_cautious
         self._finished: deque[tuple[float, int]] = deque()  # samples of (time, Load.finished)
         self._peak = 0  # the highest count that was called for since the last chance to shrink
         self._started = 0  # Load.started at the last update
         self._shrink_at = -math.inf
-        self.count = self._min_ahead(slots)
+        self.count = self._min_ahead(slots, running=0)
 
     def update(self, now: float, load: Load, bound: int) -> float:
         """Update ``count``, to at most ``bound``.
@@ -110,13 +114,16 @@ class Pacer:
         return INTERVAL if free else SLOW_INTERVAL
 
     def _ahead(self, now: float, load: Load) -> int:
-        return max(self._min_ahead(load.slots), self._recently_finished(now, load.finished))
+        return max(self._min_ahead(load.slots, load.running), self._recently_finished(now, load.finished))
 
-    def _min_ahead(self, slots: int) -> int:
+    def _min_ahead(self, slots: int, running: int) -> int:
         if self._is_cautious:
             return MIN_KEPT if self._looks_ahead else 1
         at_least = MIN_AHEAD if self._looks_ahead else 1
-        return max(at_least, slots // FILL_ROUNDS)
+        ahead = max(at_least, slots // FILL_ROUNDS)
+        if self._pulls:
+            return min(ahead, max(MIN_PULLED, running // 2))
+        return ahead
 
     def _recently_finished(self, now: float, finished: int) -> int:
         """Return how many tasks have finished in HORIZON seconds. Starts would overstate the rate as a pool fills."""
@@ -177,7 +184,7 @@ class Pacing:
         self._capacity: int | None = None  # see Load
         self._floor = 0  # the least capacity
         self._needs_review = parts.services.fair is not None
-        self._exceeds_fixed_count = False  # to look past held tasks
+        self._ends_with_backlog = False  # the last plan must be replaced as soon as no task waits
         self._due_at = 0.0  # when the count is next updated (monotonic)
         self._review_at = 0.0  # when the held tasks are next reviewed (monotonic)
         self._had_room_at = 0.0  # when a message could last have started at once (monotonic)
@@ -201,7 +208,9 @@ class Pacing:
                 self._pacer = OrderedPacer(parts.pool.size, 0.0 if can_release else ORDERED_SHRINK_DELAY)
             else:
                 is_cautious = is_auto and not can_release
-                self._pacer = Pacer(parts.pool.size, looks_ahead=not self._disabled, is_cautious=is_cautious)
+                self._pacer = Pacer(
+                    parts.pool.size, looks_ahead=not self._disabled, is_cautious=is_cautious, pulls=can_release
+                )
             self._is_strict = is_auto and (self._disabled or self.has_recipe_for_long_tasks())
             if self._is_strict:
                 self._floor = baseline_of(parts.settings).concurrency
@@ -239,9 +248,8 @@ class Pacing:
                 self._update_capacity(source)
             wait = self._pacer.update(now, self._load(source), self._prefetch.base)
             self._prefetch.pace(source, self._pacer.count)
-        if self._exceeds_fixed_count and not self._parts.pool.pending:
-            # With a fixed count, the worker would keep all that arrives until the next review.
-            self._exceeds_fixed_count = False
+        if self._ends_with_backlog and not self._parts.pool.pending:
+            self._ends_with_backlog = False
             self._review_at = now
         if self._parts.pool.pending or self._needs_review:
             if now >= self._review_at:
@@ -278,7 +286,7 @@ class Pacing:
             self._capacity = None  # their subtasks may be behind the backlog
 
     def _review(self, source: Source, now: float) -> None:
-        """Look further past the held tasks, or return those that would wait too long."""
+        """Limit the queues of held tasks, return those that would wait too long, and search for others."""
         services = self._parts.services
         self._review_at = now + SLOW_INTERVAL + REVIEW_COST * len(services.ledger)
         self._needs_review = bool(self._parts.pool.pending)
@@ -296,11 +304,16 @@ class Pacing:
             backlogs,
             prefetch=prefetch,
             is_full=source.unsettled >= prefetch,
+            free_slots=self._parts.pool.size - self._parts.pool.busy,
             count_unsettled=self._count_unsettled,
             can_hand_back=source.can_hand_back,
             is_strict=self._capacity is not None,
         )
-        self._exceeds_fixed_count = self._pacer is None and plan.extra > 0
+        # Until the next review, a fixed count would let the worker keep all that arrives, and a queue's limit would hold
+        # back a concurrency limit that has risen. On RabbitMQ, lifting a queue's limit that often would cost too much.
+        exceeds_fixed_count = self._pacer is None and plan.extra > 0
+        can_lift_limits = self._returning is Returning.RELEASE and not isinstance(self._pacer, OrderedPacer)
+        self._ends_with_backlog = exceeds_fixed_count or (can_lift_limits and bool(plan.limits))
         if services.fair is not None:
             plan.extra += services.fair.extra_prefetch()
             self._needs_review = True
@@ -319,6 +332,12 @@ class Pacing:
                 services.dispatcher.release(task, queue, count)
             else:
                 services.dispatcher.republish_last(task, queue, count)
+        for search in plan.searches:
+            result = source.search(search)
+            if result is not None:
+                self._look_ahead.note_search(search.queue, result)
+                if result.has_more:
+                    self._review_at = now + INTERVAL + REVIEW_COST * len(services.ledger)
 
     def _count_unsettled(self) -> Counter[str]:
         deliveries = (request.delivery for request in self._parts.services.ledger.at(*Stage))

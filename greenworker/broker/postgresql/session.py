@@ -42,6 +42,32 @@ _RESUME = """
         )
     ))"""
 
+# A search is two plain statements, so that it needs no revision of the schema.
+_READ_NAMES = """
+    SELECT id, substring(rest FOR greatest(0, position('"' IN rest) - 1)) FROM (
+        SELECT id, substring(head FROM nullif(position('"task":"' IN head), 0) + 8 FOR 1000) AS rest
+        FROM greenworker.messages
+        WHERE queue = $1 AND owner IS NULL AND visible_at IS NULL AND coalesce(expires_at > greenworker.unix_time(), true)
+        ORDER BY rank, id LIMIT $2
+    ) AS first WHERE rest IS NOT NULL"""
+# As in settle_and_claim, the lock keeps the session from ending, or from being resumed, until the claims are committed.
+# ``coalesce`` keeps the planner from reading the whole index of ready messages when its statistics are out of date.
+_CLAIM_ROWS = f"""
+    WITH ours AS (
+        SELECT FROM greenworker.sessions WHERE id = $1 AND epoch = $2 AND {IDENTITY} = $3 FOR KEY SHARE
+    ), locked AS (
+        SELECT id, rank, octet_length(body) AS size FROM greenworker.messages
+        WHERE id = ANY ($4) AND coalesce(owner, visible_at) IS NULL AND EXISTS (TABLE ours)
+        FOR UPDATE SKIP LOCKED
+    ), sized AS (
+        SELECT id, sum(size) OVER (ORDER BY rank, id) - size AS before FROM locked
+    ), claimed AS (
+        UPDATE greenworker.messages SET owner = $1, attempt = attempt + 1
+        WHERE id = ANY (ARRAY(SELECT id FROM sized WHERE before < $5)) RETURNING *
+    )
+    SELECT greenworker.message_id(id, ready_at)::text, attempt, is_text, head, body
+    FROM claimed ORDER BY claimed.rank, claimed.id"""
+
 Redeclare = Callable[[Sequence[str]], None]
 
 
@@ -132,6 +158,18 @@ class PostgresSession:
         self.watch.update(queues, next_in, asked_at)
         claimed = [message_of(queues[row[0]], row[1:-1]) for row in rows]
         return claimed, late
+
+    def read_names(self, queue: str, limit: int) -> list[Any]:
+        """Return the row id and the task name (see sql/source.stored_name) of the next ready messages that have one."""
+        return self._database.call_raw(_READ_NAMES, [queue, limit], self.timeout)
+
+    def claim_rows(self, queue: str, ids: Sequence[int], max_bytes: int) -> list[ClaimedMessage]:
+        """Claim those of these rows that are still ready. Claim none if the session has ended, which ``run`` reports."""
+        parameters = [self.id, self._epoch, self._identity, number_array(ids), min(max_bytes, CLAIM_BYTES)]
+        return [message_of(queue, row) for row in self._database.call_raw(_CLAIM_ROWS, parameters, self.timeout)]
+
+    def count_sessions(self) -> int:
+        return int(self._database.value("SELECT count(*) FROM greenworker.sessions", timeout=self.timeout))
 
     def accept_server(self) -> bool:
         """Go on with the server that answers now. Return, once, whether it lacks a result that we have written."""

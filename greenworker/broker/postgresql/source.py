@@ -24,6 +24,7 @@ from greenworker.broker.postgresql.connection import InvalidDataError
 from greenworker.broker.postgresql.publishing import announce, declaration_of
 from greenworker.broker.postgresql.server import Database
 from greenworker.broker.postgresql.session import PostgresSession
+from greenworker.broker.search import Search, SearchResult
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sql.source import RETURNING, Settled, SqlSource, tags_of, warn_of_late_acks
 from greenworker.broker.sql.store import ClaimedMessage
@@ -102,6 +103,22 @@ class PostgresSource(SqlSource):
             return None
         self._deliver_all([dataclasses.replace(row, queue=origin) for row in claimed], queue.name)
         return len(claimed)
+
+    def search(self, search: Search) -> SearchResult | None:
+        result = None
+        if not self.unavailable:
+            with self._surviving_outages():
+                result = super().search(search)
+        return result
+
+    def _read_names(self, queue: str, depth: int) -> Sequence[tuple[int, bytes]]:
+        return self._session.read_names(queue, depth)
+
+    def _claim_rows(self, queue: str, ids: Sequence[int]) -> list[ClaimedMessage]:
+        return self._session.claim_rows(queue, ids, self._counts.free_bytes)
+
+    def _count_sessions(self) -> int:
+        return self._session.count_sessions()
 
     def discard(self, queue: QueueSpec) -> bool:
         is_gone = False

@@ -8,14 +8,16 @@ greenworker's keys all start with ``greenworker:``. The main ones are:
 * ``idle:QUEUE``, a sorted set: session that waits for a message -> since when (consumer/line.py)
 * ``parked``, a sorted set of messages that are delayed on the broker: list key, NUL, message -> due time (milliseconds)
 * ``published:ID``, a string: the receipt of a publish, kept for a while so that a retry does not publish twice
+* ``searched:QUEUE:DIGEST``, a string: exists during the pause between two searches past the same task names
 * ``start:ID:RETRIES``, a string: a redelivered task that is running, or was when its process died (task_stores.py)
 * ``sweeper``, a string: the lock of the consumer that is restoring the messages of dead consumers
 """
 
 from __future__ import annotations
 
+import zlib
 from bisect import bisect
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from greenworker.base.records import record
 from greenworker.broker.connection import ConnectionOptions
@@ -81,6 +83,12 @@ def held_key(session: str) -> str:
 def line_key(queue: str) -> str:
     """Return the key of the line of a queue's idle consumers."""
     return f"{OWN_PREFIX}idle:{queue}"
+
+
+def searched_key(queue: str, tasks: Iterable[str]) -> str:
+    """Return the key that exists while searches of ``queue`` past these task names pause."""
+    digest = zlib.crc32(ascii(sorted(tasks)).encode())
+    return f"{OWN_PREFIX}searched:{queue}:{digest:x}"
 
 
 def tag_of(session: str, number: int) -> str:

@@ -4,7 +4,7 @@ Rules:
 
 * A message is in exactly one location. A script that moves one out of ``unacked`` first deletes its tag there, and
   continues only if the tag existed. So if an ack, a replacement and a restore of one delivery race, only one wins.
-* Scripts never decode messages, because cjson turns ``[]`` into ``{}``. They only add text before and after them.
+* Scripts never encode messages, because cjson turns ``[]`` into ``{}``. They only add text before and after them.
 * Consuming frees memory, so it must keep working when Redis is out of memory. Redis then refuses a script whose first
   write may allocate, but lets a script finish once it has written anything. So the consumer's scripts start with a
   write that allocates nothing. Publishing must be refused in that state, so its script starts with a SET, unless
@@ -84,6 +84,42 @@ local function leave(from, channels)
     repeat
       first = redis.call('ZRANGE', line, 0, 0)[1]
     until not first or wake(first, line) or redis.call('ZREM', line, first) == 0
+  end
+end
+"""
+# The next two are for scripts that take messages. Their first KEYS are sessions, held, unacked and unacked_index, and
+# their first ARGV are the session, the prefix of its tags, and the number of the first tag.
+_CHECK_SESSION = f"""
+if not redis.call('ZSCORE', KEYS[1], ARGV[1]) then
+    return redis.error_reply('{SESSION_EXPIRED} its lease has expired')
+end
+"""
+# ``note`` is for each message that has left its list, and ``hold`` then leases them all to the session. If that fails
+# (no permission, wrong key type), it pushes them back and returns the error.
+# Timestamps in unacked_index are whole seconds: Redis stores a small sorted set as a list and parses its scores one by
+# one on every insert, which is slow for fractions.
+_HOLD = """
+local taken, tags, lists, entries, index, held = {}, {}, {}, {}, {}, {}
+local function add(values, first, second) values[#values + 1], values[#values + 2] = first, second end
+local function note(message, list, queue, entry_end)
+  local number = ARGV[3] + #tags
+  local tag = ARGV[2] .. number
+  tags[#tags + 1], lists[#lists + 1] = tag, list
+  add(taken, queue, message)
+  add(entries, tag, '[' .. message .. entry_end)
+  add(index, time[1], tag)
+  add(held, number, tag)
+end
+local function hold()
+  for _, write in ipairs({{'HSET', KEYS[3], entries}, {'ZADD', KEYS[4], index}, {'ZADD', KEYS[2], held}}) do
+    local reply = redis.pcall(write[1], write[2], unpack(write[3]))
+    if type(reply) == 'table' and reply.err then
+      for _, undo in ipairs({{'HDEL', KEYS[3]}, {'ZREM', KEYS[4]}, {'ZREM', KEYS[2]}}) do
+        redis.pcall(undo[1], undo[2], unpack(tags))
+      end
+      for number = #lists, 1, -1 do redis.call('RPUSH', lists[number], taken[number * 2]) end
+      return reply
+    end
   end
 end
 """
@@ -205,22 +241,15 @@ end
 #   most credit supplies the message and pays the sum of all weights. The caller carries the credits over from call to
 #   call. A queue that is empty in the last round loses its credit.
 # Returns the queue number and text of each message in delivery order, the queues' credits, any error about a queue's
-# key, and the time (ms) if it has left the lines. If unacked cannot be written (no permission, wrong key type), all
-# messages are pushed back. RPOP is the first write, which allocates nothing.
-# Timestamps in unacked_index are whole seconds: Redis stores a small sorted set as a list and parses its scores one by
-# one on every insert, which is slow for fractions.
+# key, and the time (ms) if it has left the lines. RPOP is the first write, which allocates nothing.
 TAKE = Script(
     _CLOCK
     + _LEAVE
-    + f"""
-if not redis.call('ZSCORE', KEYS[1], ARGV[1]) then
-    return redis.error_reply('{SESSION_EXPIRED} its lease has expired')
-end
-"""
+    + _CHECK_SESSION
+    + _HOLD
     + """
-local number, capacity, strict, bytes = tonumber(ARGV[3]), tonumber(ARGV[4]), ARGV[5] == '1', tonumber(ARGV[6])
-local open, weight, credit, limit, list, last, taken, problem = {}, {}, {}, {}, {}, {}, {}, ''
-local tags, lists, entries, index, held = {}, {}, {}, {}, {}
+local capacity, strict, bytes = tonumber(ARGV[4]), ARGV[5] == '1', tonumber(ARGV[6])
+local open, weight, credit, limit, list, last, problem = {}, {}, {}, {}, {}, {}, ''
 local queues, last_list = (#ARGV - 9) / 4, #KEYS - ARGV[#ARGV - 1]
 local steps = (last_list - 4) / queues
 local begun, span = 0, ARGV[7] == '1' and 1 or steps
@@ -258,19 +287,13 @@ local function pay(payer)
     credit[payer] = credit[payer] - weight[queue]
   end
 end
-local function add(values, first, second) values[#values + 1], values[#values + 2] = first, second end
 while capacity > 0 and bytes > 0 and (#open > 0 or next_round()) do
   local best = strict and 1 or richest()
   local queue = open[best]
   local message = pop(queue)
   if message then
-    local tag = ARGV[2] .. number
-    tags[#tags + 1], lists[#lists + 1] = tag, KEYS[list[queue]]
-    add(taken, queue - 1, message)
-    add(entries, tag, '[' .. message .. ARGV[queue * 4 + 7])
-    add(index, time[1], tag)
-    add(held, number, tag)
-    number, capacity, limit[queue], bytes = number + 1, capacity - 1, limit[queue] - 1, bytes - #message
+    note(message, KEYS[list[queue]], queue - 1, ARGV[queue * 4 + 7])
+    capacity, limit[queue], bytes = capacity - 1, limit[queue] - 1, bytes - #message
     pay(queue)
     if strict and limit[queue] == 0 then break end
     -- A lone message is usual when idle, and this saves an RPOP for each list. An error here would lose the message.
@@ -284,18 +307,71 @@ while capacity > 0 and bytes > 0 and (#open > 0 or next_round()) do
   end
 end
 if #tags == 0 then return {taken, credit, problem, 0} end
-for _, write in ipairs({{'HSET', KEYS[3], entries}, {'ZADD', KEYS[4], index}, {'ZADD', KEYS[2], held}}) do
-  local reply = redis.pcall(write[1], write[2], unpack(write[3]))
-  if type(reply) == 'table' and reply.err then
-    for _, undo in ipairs({{'HDEL', KEYS[3]}, {'ZREM', KEYS[4]}, {'ZREM', KEYS[2]}}) do
-      redis.pcall(undo[1], undo[2], unpack(tags))
-    end
-    for number = #lists, 1, -1 do redis.call('RPUSH', lists[number], taken[number * 2]) end
-    return reply
-  end
-end
+local refusal = hold()
+if refusal then return refusal end
 local left = last_list < #KEYS and pcall(leave, last_list + 1, ARGV[#ARGV]) -- an error must not lose the reply
 return {taken, credit, problem, left and now or 0}
+"""
+)
+
+# Takes messages by their task names, from anywhere near the front of a queue: see broker/search.
+# KEYS: sessions, held, unacked, unacked_index, the key that exists during a pause, then the lists of the queue.
+# ARGV: session, prefix of its tags, number of the first tag, maximum number of messages, the byte count at which to
+# stop, the suffix of the queue's entries in unacked, the most messages and the most bytes to read, the pause for each
+# message read (ms), the default room; then pairs of a task name and its room.
+# Returns nothing during a pause. Otherwise it returns the messages like TAKE, whether it may have left some that it
+# could take, and whether the queue goes on unread.
+# Decoding a backlog would take ten times as long, so a pattern skips the names without room, and the rest is decoded.
+# All reading comes before the first message leaves its list, so that no error can lose one.
+SEARCH = Script(
+    "if redis.call('EXISTS', KEYS[5]) == 1 then return end"
+    + _CLOCK
+    + _CHECK_SESSION
+    + _HOLD
+    + _NOOP_WRITE
+    + """
+local capacity, bytes, depth, readable = tonumber(ARGV[4]), tonumber(ARGV[5]), tonumber(ARGV[7]), tonumber(ARGV[8])
+local room, is_given, found, read, has_more = {}, {}, {}, 0, false
+for number = 11, #ARGV, 2 do room[ARGV[number]], is_given[ARGV[number]] = tonumber(ARGV[number + 1]), true end
+local function name_with_room(item)
+  local at = string.find(item, '"task":', 1, true)
+  local name = at and string.match(item, '^ ?"([^"]*)', at + 7)
+  if not name or room[name] == 0 then return end
+  local is_json, message = pcall(cjson.decode, item)
+  name = is_json and type(message) == 'table' and type(message.headers) == 'table' and message.headers.task
+  if type(name) == 'string' and room[name] ~= 0 then return name end
+end
+local function can_read() return read < depth and readable > 0 and capacity > 0 and bytes > 0 end
+for number = 6, #KEYS do
+  local done, chunk = 0, 8
+  while can_read() do
+    local items, largest = redis.call('LRANGE', KEYS[number], -done - chunk, -done - 1), 1
+    for place = #items, 1, -1 do
+      local item = items[place]
+      local name = capacity > 0 and bytes > 0 and name_with_room(item)
+      if name then
+        room[name] = (room[name] or tonumber(ARGV[10])) - 1
+        capacity, bytes = capacity - 1, bytes - #item
+        has_more = has_more or capacity == 0 or bytes <= 0 or (room[name] == 0 and not is_given[name])
+        add(found, KEYS[number], item)
+      end
+      readable, largest = readable - #item, math.max(largest, #item)
+    end
+    done, read = done + #items, read + #items
+    if #items < chunk then break end
+    chunk = math.max(1, math.min(8 * chunk, 400, depth - read, math.floor(readable / largest)))
+  end
+end
+local is_partial = read >= depth or readable <= 0
+if read > 0 and not has_more then
+  redis.call('SET', KEYS[5], '', 'PX', math.ceil((is_partial and depth or read) * ARGV[9]))
+end
+for number = 1, #found, 2 do
+  if redis.pcall('LREM', found[number], -1, found[number + 1]) == 1 then
+    note(found[number + 1], found[number], 0, ARGV[6])
+  end
+end
+return #tags > 0 and hold() or {taken, has_more and 1 or 0, is_partial and 1 or 0}
 """
 )
 

@@ -7,13 +7,16 @@ This module keeps the outbox and the counts. Each database's subclass has the tr
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import Delivery, Envelope, PredecodedMessage, QueueSpec, Settlement
+from greenworker.broker.search import DEPTH, PAUSE_PER_MESSAGE, Search, SearchResult
 from greenworker.broker.source import Source, SourceOptions
 from greenworker.broker.sql.store import CLAIM_BYTES, ClaimedMessage, parse_tag
 from greenworker.broker.unsettled import Outbox, PrefetchCounts
@@ -25,6 +28,7 @@ logger = logging.getLogger(__name__)
 
 # Seconds that ``close`` waits for the database. Messages whose settlements cannot be written are redelivered.
 OUTBOX_TIMEOUT = 2.0
+MAX_SEARCH_PAUSE = 10.0  # seconds
 ID_MARK = "\x00"  # like the next, a character that JSON text cannot contain
 ARGUMENTS_MARK = "\x01"
 
@@ -137,6 +141,7 @@ class SqlSource(Source):
         self._tags: dict[int, str] = {}
         self._sizes: dict[int, int] = {}  # message id -> bytes of its body, for those in _tags
         self._poll_again = False  # there may be more messages: run the next iteration without waiting
+        self._search_at: dict[str, float] = {}  # by queue, when the pause after its last search ends (monotonic)
         self._stopped = self.closed = False
 
     # --- for each database --------------------------------------------------------------------------------------
@@ -148,6 +153,17 @@ class SqlSource(Source):
 
         With nothing to do, this must not write.
         """
+        raise NotImplementedError
+
+    def _read_names(self, queue: str, depth: int) -> Sequence[tuple[int, bytes]]:
+        """Return the row id and the task name of the next ready messages, in order. See ``stored_name``."""
+        raise NotImplementedError
+
+    def _claim_rows(self, queue: str, ids: Sequence[int]) -> list[ClaimedMessage]:
+        """Claim those of these messages that are still ready, in order, within ``prefetch_bytes``."""
+        raise NotImplementedError
+
+    def _count_sessions(self) -> int:
         raise NotImplementedError
 
     def _declare(self, names: Sequence[str]) -> None:
@@ -214,6 +230,24 @@ class SqlSource(Source):
     def set_prefetch_bytes(self, size: int) -> None:
         self._counts.max_bytes = size
         self.wake()
+
+    def search(self, search: Search) -> SearchResult | None:
+        """Workers cannot tell each other of a pause without a write, so each pauses for all of them.
+
+        Subclasses handle the errors of the store.
+        """
+        queue = search.queue
+        is_paused = time.monotonic() < self._search_at.get(queue, 0.0)
+        if is_paused or self._stopped or queue not in self._specs or self._counts.free_bytes <= 0:
+            return None
+        rows = self._read_names(queue, DEPTH)
+        ids, has_more = _choose(rows, search)
+        if rows and not has_more:
+            pause = len(rows) * PAUSE_PER_MESSAGE * self._count_sessions()
+            self._search_at[queue] = time.monotonic() + min(pause, MAX_SEARCH_PAUSE)
+        claimed = self._claim_rows(queue, ids) if ids else []
+        self._deliver_all(claimed)
+        return SearchResult(len(claimed), has_more and bool(claimed), is_partial=len(rows) >= DEPTH)
 
     def stop(self) -> None:
         self._stopped = True
@@ -347,6 +381,28 @@ class SqlSource(Source):
     def _write_outbox(self, timeout: float | None = None) -> None:
         while settlements := self._take_outbox():
             self._commit(settlements, {}, timeout)
+
+
+def stored_name(task: str) -> bytes:
+    """Return what a message's head has between its first ``"task":"`` and the next quote.
+
+    That is the task's name in the heads that Celery and greenworker write. Unlike decoding, reading it cannot fail.
+    """
+    return json.dumps(task).split('"')[1].encode()
+
+
+def _choose(rows: Sequence[tuple[int, bytes]], search: Search) -> tuple[list[int], bool]:
+    """Return the ids of the rows that ``search`` asks for, and SearchResult.has_more."""
+    rooms = {stored_name(task): room for task, room in search.rooms.items()}
+    counts: Counter[bytes] = Counter()
+    ids: list[int] = []
+    for row_id, name in rows:
+        if counts[name] < rooms.get(name, search.default_room):
+            counts[name] += 1
+            ids.append(row_id)
+            if len(ids) == search.limit:
+                return ids, True
+    return ids, any(count == search.default_room for name, count in counts.items() if name not in rooms)
 
 
 def tags_of(settlements: Sequence[Settled], kind: Settlement) -> list[str]:

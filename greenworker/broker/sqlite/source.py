@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
+from greenworker.broker.search import Search, SearchResult
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sql.source import RETURNING, Settled, SqlSource, as_connection_loss, tags_of, warn_of_late_acks
 from greenworker.broker.sql.store import ClaimedMessage
@@ -89,6 +90,22 @@ class SqliteSource(SqlSource):
     def discard(self, queue: QueueSpec) -> bool:
         with as_connection_loss(), self._store.transaction() as tx:
             return self._store.drop_if_empty(tx, queue.name)
+
+    def search(self, search: Search) -> SearchResult | None:
+        with as_connection_loss():
+            return super().search(search)
+
+    def _read_names(self, queue: str, depth: int) -> Sequence[tuple[int, bytes]]:
+        sides = {} if self._projects is None else self._projects.side_queues([queue])
+        return [row for name in (*sides, queue) for row in self._store.read_names(name, depth)]
+
+    def _claim_rows(self, queue: str, ids: Sequence[int]) -> list[ClaimedMessage]:
+        with self._store.transaction() as tx:
+            self._maintenance.renew_if_due(tx)
+            return self._store.claim_rows(tx, queue, ids, self._maintenance.session.id, self._counts.free_bytes)
+
+    def _count_sessions(self) -> int:
+        return int(self._store.read("SELECT count(*) FROM sessions")[0][0])
 
     def _end_session(self) -> None:
         self._maintenance.close()

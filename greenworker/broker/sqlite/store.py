@@ -356,7 +356,32 @@ class QueueStore(Database):
         self, tx: Transaction, queue: str, session: int, limit: int, max_bytes: int = sys.maxsize
     ) -> list[ClaimedMessage]:
         """Lease up to ``limit`` ready messages to ``session``, by priority and then age. Stop after ``max_bytes``."""
-        claimed = list(self._next(tx, queue, limit, min(max_bytes, CLAIM_BYTES)))
+        return self._lease(tx, session, list(self._next(tx, queue, limit, min(max_bytes, CLAIM_BYTES))))
+
+    def read_names(self, queue: str, limit: int) -> list[tuple[int, bytes]]:
+        """Return the id and the task name (see sql/source.stored_name) of the next ready messages that have one."""
+        return self.read(
+            """SELECT id, CAST(substr(rest, 1, instr(rest, '"') - 1) AS BLOB) FROM (
+                SELECT id, substr(head, nullif(instr(head, '"task":"'), 0) + 8, 1000) AS rest
+                FROM messages JOIN contents USING (id) WHERE queue = ? AND owner IS NULL AND visible_at IS NULL
+                ORDER BY priority DESC, id LIMIT ?
+            ) WHERE rest IS NOT NULL""",
+            (queue, limit),
+        )
+
+    def claim_rows(
+        self, tx: Transaction, queue: str, ids: Sequence[int], session: int, max_bytes: int
+    ) -> list[ClaimedMessage]:
+        """Like ``claim``, for those of the messages ``ids`` that are still ready. They get ``queue`` as theirs."""
+        rows = tx.execute(
+            "SELECT m.id, m.attempt, m.expires_at, c.head, c.body FROM json_each(?) AS given"
+            " CROSS JOIN messages m ON m.id = given.value JOIN contents c ON c.id = m.id"
+            " WHERE m.owner IS NULL AND m.visible_at IS NULL",
+            (json.dumps(list(ids)),),
+        )
+        return self._lease(tx, session, list(self._unexpired(tx, queue, rows, min(max_bytes, CLAIM_BYTES))))
+
+    def _lease(self, tx: Transaction, session: int, claimed: list[ClaimedMessage]) -> list[ClaimedMessage]:
         self._change(
             tx, "UPDATE messages SET owner = ?, attempt = attempt + 1", (session,), [row.id for row in claimed]
         )
@@ -370,12 +395,15 @@ class QueueStore(Database):
 
     def _next(self, tx: Transaction, queue: str, limit: int, max_bytes: int) -> Iterator[ClaimedMessage]:
         """Yield the next ready messages, and delete the expired ones among them."""
-        now, size, expired = time.time(), 0, []
         rows = tx.execute(
             "SELECT m.id, m.attempt, m.expires_at, c.head, c.body FROM messages m JOIN contents c ON c.id = m.id"
             " WHERE m.queue = ? AND m.owner IS NULL AND m.visible_at IS NULL ORDER BY m.priority DESC, m.id LIMIT ?",
             (queue, limit),
         )
+        return self._unexpired(tx, queue, rows, max_bytes)
+
+    def _unexpired(self, tx: Transaction, queue: str, rows: sqlite3.Cursor, max_bytes: int) -> Iterator[ClaimedMessage]:
+        now, size, expired = time.time(), 0, []
         for id, attempt, expires_at, head, body in rows:
             if expires_at is not None and expires_at <= now:
                 expired.append(id)

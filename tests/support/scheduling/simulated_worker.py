@@ -28,6 +28,7 @@ import greenlet
 from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.replacer import Fate
+from greenworker.broker.search import DEPTH, Search, SearchResult
 from greenworker.broker.sqlite.limits import SqliteLimits
 from greenworker.broker.task_stores import StartRecord
 from greenworker.broker.unsettled import PrefetchCounts
@@ -161,6 +162,21 @@ class Source:
     def set_queue_limits(self, limits) -> None:
         self.limits = limits
 
+    def search(self, search: Search) -> SearchResult:
+        assert self.world.can_release
+        queue = self.world.queues[search.queue]
+        queue.sort()
+        is_partial = len(queue) >= DEPTH
+        counts: Counter[str] = Counter()
+        for stored in queue[:DEPTH]:
+            task = stored.message.task
+            if counts.total() < search.limit and counts[task] < search.rooms.get(task, search.default_room):
+                counts[task] += 1
+                queue.remove(stored)
+                self.deliver_stored(stored, search.queue)
+        has_more = any(count == search.default_room for task, count in counts.items() if task not in search.rooms)
+        return SearchResult(counts.total(), has_more or counts.total() == search.limit, is_partial)
+
     def can_hand_back(self, queue: str) -> bool:
         return not self.world.queues[queue]
 
@@ -188,7 +204,10 @@ class Source:
         return bool(ready)
 
     def deliver(self, queue: str, origin: str) -> None:
-        stored = heapq.heappop(self.world.queues[queue])
+        self.deliver_stored(heapq.heappop(self.world.queues[queue]), origin)
+
+    def deliver_stored(self, stored: Stored, origin: str) -> None:
+        queue = stored.queue
         delivery = Delivery(0, origin, ENVELOPE, "", queue, stored.redelivered, self)
         delivery.fetched_from = "" if queue == origin else queue
         self.held[delivery] = stored

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from greenworker.broker.search import DEPTH
 from greenworker.execution.outcome import Revoked
 from greenworker.scheduling import look_ahead
 from greenworker.scheduling.gates.limiter import HOLD_TIMEOUT
@@ -21,7 +22,6 @@ from tests.support.tiers import quick_only
 WORLDS = ("redis", "rabbitmq", "redis-processes", "rabbitmq-processes")
 SIDE_QUEUES = ("max_running", *STOPPING)
 BACKLOG = 200  # 100 s of work
-TWENTY_SECONDS = 40  # tasks
 
 
 def reasons(*names: str, but: tuple[str, ...] = ()) -> pytest.MarkDecorator:
@@ -72,7 +72,7 @@ def test_one_of_several_processes_looks_past_a_backlog_that_does_not_move(tmp_pa
     world.is_locked = True
     with_backlog(world, reason, seconds=0)
     tasks = world.send(OTHER, seconds=0)
-    world.run(look_ahead.ORDER_PATIENCE + look_ahead.LOOK_TIME)
+    world.run(look_ahead.HELD_AFTER + 1)
     assert world.started(OTHER) == tasks
 
 
@@ -130,14 +130,36 @@ def test_other_queues_flow_past_the_backlog(world: World, reason: str) -> None:
 
 @reasons(but=("slots",))
 def test_other_names_pass_the_backlog_in_its_own_queue(world: World, reason: str) -> None:
-    """On RabbitMQ, only a backlog of under a minute, in a queue that is known to carry other names."""
-    world.start_worker(reason)
-    first = world.send(OTHER, seconds=0)
-    world.send(HELD, BACKLOG if world.can_release else 80)
+    """On RabbitMQ they wait for their turn, as in Celery, unless the backlog is parked or waits for a rate limit."""
+    worker = with_backlog(world, reason, seconds=15)
+    tasks = world.send(OTHER, seconds=0)
+    world.run(0.5)
+    if world.can_release or reason in {"rate", *SIDE_QUEUES}:
+        assert world.started(OTHER) == tasks
+    elif reason != "quarantine":
+        assert (world.started(OTHER), len(worker.waiting) <= 2 * look_ahead.MIN_KEPT) == ([], True)
+
+
+@reasons("limit", "database", "child")
+def test_many_tasks_pass_a_backlog_that_stays_on_the_broker(tmp_path: Path, reason: str) -> None:
+    world = World(tmp_path, can_release=True)
+    worker = with_backlog(world, reason)
+    before = world.deliveries - len(world.starts) - len(worker.waiting)
+    tasks = world.send(OTHER, 1_000, seconds=0)
+    world.run(2)
+    assert world.started(OTHER) == tasks
+    assert world.deliveries - len(world.starts) - len(worker.waiting) <= before + 2  # returned, for an urgent one
+
+
+def test_a_rate_limit_does_not_hide_a_task_that_no_search_reaches(tmp_path: Path) -> None:
+    world = World(tmp_path, can_release=True)
+    world.start_worker("rate")
+    world.send(HELD, 100)
+    world.run(2)
+    world.send(HELD, 2 * DEPTH)
+    tasks = world.send(OTHER, seconds=0)
     world.run(15)
-    second = world.send(OTHER, seconds=0)
-    world.run(look_ahead.MAX_PAUSE + look_ahead.LOOK_TIME if world.can_release else 1)
-    assert world.started(OTHER) == first + second
+    assert world.started(OTHER) == tasks
 
 
 def test_a_rate_limit_never_delays_other_names(world: World) -> None:
@@ -156,20 +178,17 @@ def test_a_rate_limit_never_delays_other_names(world: World) -> None:
 
 @pytest.mark.quick_cases("redis")
 @reasons(but=("quarantine",))
-def test_a_worker_holds_twenty_seconds_of_work(world: World, reason: str) -> None:
+def test_a_worker_holds_a_few_seconds_of_work(world: World, reason: str) -> None:
     if reason == "rate" and not world.can_release:  # as in Celery, so that other tasks pass: see test_dispatch
-        assert len(with_backlog(world, reason).waiting) > BACKLOG - TWENTY_SECONDS
+        assert len(with_backlog(world, reason).waiting) > BACKLOG * 0.8
         return
     worker = with_backlog(world, reason)
-    with_excess = longest = 0
     for _ in range(round(40 / STEP)):
         world.run(STEP)
-        with_excess = with_excess + STEP if len(worker.waiting) > TWENTY_SECONDS else 0
-        longest = max(longest, with_excess)
-    assert longest <= (look_ahead.LOOK_TIME + 0.5 if world.can_release else 0)
+        assert len(worker.waiting) <= (8 if world.can_release else 2 * look_ahead.MIN_KEPT)  # two start in a second
     assert not world.parked
     assert not any(request.returned for _, _, request in world.starts)
-    assert world.deliveries <= BACKLOG * (15 if reason == "rate" else 7)  # it does not spin
+    assert world.deliveries <= BACKLOG * (2 if reason in SIDE_QUEUES or reason == "rate" else 0.75)
 
 
 @pytest.mark.quick_cases("redis")
@@ -192,8 +211,8 @@ def test_rabbitmq_gets_back_what_a_stall_has_left_in_the_worker(tmp_path: Path) 
     world.run(5)
     world.is_locked = True
     world.run(look_ahead.REPUBLISH_AFTER)
-    assert len(worker.waiting) > 100
-    world.run(2 * look_ahead.SHARED_HOLD_TIME)
+    assert len(worker.waiting) > 60
+    world.run(100)
     assert len(worker.waiting) <= 2 * look_ahead.MIN_KEPT
     world.is_locked = False
     world.run(60)
@@ -207,13 +226,12 @@ def test_slow_tasks_that_follow_quick_ones_go_back_in_order(world: World, quick:
     world.send(quick, 400, seconds=0)
     world.run(0.5)
     slow = world.send(HELD, 100, seconds=60)
-    world.run(1.5)
+    world.run(STEP)
     assert len(first.waiting) > 90
+    world.run(1.5)
     second = world.start_worker("database")
     world.run(45)
     assert second.pool.busy == 2
-    if world.can_release and len(first.waiting) > 90:  # it is looking ahead just now
-        world.run(look_ahead.LOOK_TIME + 0.5)
     assert len(first.waiting) <= 2 * look_ahead.MIN_KEPT
     assert not any(request.returned for _, _, request in world.starts)
     queued = [each.message.id for each in sorted(world.queues["celery"])]
@@ -380,7 +398,7 @@ def test_a_backlog_that_cannot_be_handed_back_runs_here(tmp_path: Path) -> None:
     tasks = world.send(HELD, 1_000, seconds=STEP)
     world.run(5)
     world.is_locked = True
-    world.run(2 * look_ahead.SHARED_HOLD_TIME)
+    world.run(100)
     world.is_locked = False
     world.run(60)
     assert (world.started(), world.deliveries) == (tasks, len(tasks))

@@ -124,19 +124,20 @@ class Prefetcher:
     def record_take(self, take: TakeCall, result: TakeResult) -> None:
         """Record ``result``, the reply to ``take``."""
         before = self.counts.bytes
-        for message in result.taken:
-            self._add(message)
-        self._arrived += result.taken
+        self.record(result.taken)
         self._credits.update((name, credit) for name, credit in result.credits.items() if name in self._specs)
         self.more = take.filled(result.taken) or self.counts.bytes - before >= take.capacity_bytes
         self._key_errors.report(result.problem)
 
+    def record(self, taken: Sequence[TakenMessage]) -> None:
+        """Record messages that were taken from Redis, so that ``dispatch`` passes them on."""
+        for message in taken:
+            self._add(message)
+        self._arrived += taken
+
     def fetched(self, taken: Sequence[TakenMessage], origin: str) -> None:
         """Record messages that ``RedisSource.fetch`` took from a side queue of ``origin``."""
-        for message in taken:
-            arrived = replace(message, queue=origin, fetched_from=message.queue)
-            self._add(arrived)
-            self._arrived.append(arrived)
+        self.record([replace(message, queue=origin, fetched_from=message.queue) for message in taken])
 
     def dispatch(self, on_delivery: Callable[[Delivery], None], source: Channel) -> bool:
         """Pass all arrived messages to ``on_delivery``. Return whether there were any."""

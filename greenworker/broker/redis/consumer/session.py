@@ -32,14 +32,17 @@ from greenworker.broker.redis.keys import (
     held_key,
     line_key,
     queue_keys,
+    searched_key,
     tag_of,
 )
 from greenworker.broker.redis.message import entry_end
-from greenworker.broker.redis.scripts import ACK, BEGIN, END, JOIN, LEAVE, PROMOTE, RENEW, TAKE, TOUCH, ScriptCall
+from greenworker.broker.redis.scripts import ACK, BEGIN, END, JOIN, LEAVE, PROMOTE, RENEW, SEARCH, TAKE, TOUCH, ScriptCall
+from greenworker.broker.search import DEPTH, PAUSE_PER_MESSAGE, Search
 
-# Redis serves no other client while a script runs, so these two scripts do their work in chunks.
+# Redis serves no other client while a script runs, so these scripts do their work in chunks.
 TOUCH_CHUNK = 1_000  # timestamps that one call refreshes
 PROMOTE_CHUNK = 100  # parked messages that one call moves to their lists
+SEARCH_BYTES = 8 * 1024 * 1024  # of the messages that one search reads
 
 LINE_TTL = 3_600.0  # seconds; removes the line of a queue whose consumers were all killed
 PROMOTE_RETRY_DELAY = 60.0  # seconds until a message is retried whose target key is not a list
@@ -71,7 +74,7 @@ class TakenMessage:
 
 @record
 class TakeCall:
-    """A call of scripts.TAKE, with the context needed to parse its reply.
+    """A call of a script that takes messages, with the context needed to parse its reply.
 
     The call takes at most ``capacity`` messages, and stops once it has ``capacity_bytes``.
     """
@@ -91,15 +94,19 @@ class TakeCall:
         return any(counts[each.queue] == each.limit for each in self.wanted)
 
     def read(self, reply: Any) -> TakeResult:
-        """Parse the reply to ``call``."""
+        """Parse the reply to scripts.TAKE."""
         rows, credits, problem, left_at = reply
+        by_queue = {each.queue: credit for each, credit in zip(self.wanted, credits, strict=True)}
+        return TakeResult(self.messages(rows), by_queue, problem, left_at / 1000)
+
+    def messages(self, rows: Sequence[Any]) -> list[TakenMessage]:
+        """Parse the first part of the reply, in which each message takes two rows: its queue's index, and its bytes."""
         taken = []
-        for index in range(0, len(rows), 2):  # each message takes two rows: its queue's index, and its bytes
+        for index in range(0, len(rows), 2):
             tag = tag_of(self.session, self.first_number + index // 2)
             queue = self.wanted[rows[index]].queue
             taken.append(TakenMessage(tag, queue, rows[index + 1]))
-        by_queue = {each.queue: credit for each, credit in zip(self.wanted, credits, strict=True)}
-        return TakeResult(taken, by_queue, problem, left_at / 1000)
+        return taken
 
 
 @record
@@ -211,6 +218,31 @@ class RedisSession:
             self.layout.prefix + WAKEUP_PREFIX,
         )
         return TakeCall(call, self.id, first, wanted, capacity, capacity_bytes)
+
+    def search(self, search: Search, capacity_bytes: int) -> TakeCall:
+        """Return the call of scripts.SEARCH, which stops taking messages at ``capacity_bytes``."""
+        first = self._number
+        self._number += search.limit
+        queue = search.queue
+        pause_key = searched_key(queue, (task for task, room in search.rooms.items() if not room))
+        rooms: list[Any] = []
+        for task, room in search.rooms.items():
+            rooms += (task.encode(errors="replace"), room)
+        call = SEARCH(
+            [SESSIONS, self.held, UNACKED, UNACKED_INDEX, pause_key, *queue_keys(queue, self.layout)],
+            self.id,
+            f"{TAG_PREFIX}{self.id}:",
+            first,
+            search.limit,
+            capacity_bytes,
+            entry_end(queue),
+            DEPTH,
+            SEARCH_BYTES,
+            PAUSE_PER_MESSAGE * 1000,
+            search.default_room,
+            *rooms,
+        )
+        return TakeCall(call, self.id, first, [QueueQuota(queue, search.limit)], search.limit, capacity_bytes)
 
     def join(self, queues: Sequence[str]) -> ScriptCall:
         """Return the call that joins the lines of ``queues``. Its reply is the number of sessions ahead in each."""

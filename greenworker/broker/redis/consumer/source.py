@@ -25,7 +25,7 @@ from redis.exceptions import ResponseError
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
 from greenworker.broker.redis.connection import CONNECTION_ERRORS, describe_error, error_code, is_misdirected
-from greenworker.broker.redis.consumer.connections import ConsumerConnection, PipelineStep, RefusalBackoff
+from greenworker.broker.redis.consumer.connections import ConsumerConnection, KeyErrorLog, PipelineStep, RefusalBackoff
 from greenworker.broker.redis.consumer.lease import (
     Lease,
     Restorer,
@@ -34,12 +34,13 @@ from greenworker.broker.redis.consumer.lease import (
     session_lost_error,
 )
 from greenworker.broker.redis.consumer.line import WaitingLine
-from greenworker.broker.redis.consumer.prefetch import Prefetcher, RedisOutbox, Settled
+from greenworker.broker.redis.consumer.prefetch import BATCH_BYTES, Prefetcher, RedisOutbox, Settled
 from greenworker.broker.redis.consumer.session import LeaseStatus, QueueQuota, RedisSession, TakeCall, TakenMessage
 from greenworker.broker.redis.keys import PARKED, Layout, queue_keys
 from greenworker.broker.redis.message import priority_of, unpack
 from greenworker.broker.redis.routing import FANOUT, bind_calls
 from greenworker.broker.redis.scripts import SESSION_EXPIRED
+from greenworker.broker.search import Search, SearchResult
 from greenworker.broker.source import Source, SourceOptions
 from greenworker.errors import BrokerError
 from greenworker.green.backends import is_patched
@@ -89,6 +90,7 @@ class RedisSource(Source):
         self._line = WaitingLine(self._connection, self._session, self._on_found)
         self._restorer = Restorer(self._connection, self._session)
         self._lease = Lease(self._connection, self._session, self._restorer)
+        self._search_errors = KeyErrorLog("Tasks cannot pass a backlog, because Redis refuses to search for them: %s")
         self._keep_alive_at = 0.0  # monotonic time at which keep_alive next renews the lease
         self._lease.begin(url)
 
@@ -182,6 +184,31 @@ class RedisSource(Source):
         if taken is None:
             return None
         return len(taken)
+
+    def search(self, search: Search) -> SearchResult | None:
+        free_bytes = self._prefetcher.counts.free_bytes
+        if self._prefetcher.stopped or search.queue not in self._prefetcher.names or free_bytes <= 0:
+            return None
+        result = None
+        with self._handling_errors():
+            if self._ready() and not self._lease.overdue:
+                result = self._search(self._session.search(search, min(BATCH_BYTES, free_bytes)))
+                self._prefetcher.dispatch(self.on_delivery, self)
+        return result
+
+    def _search(self, take: TakeCall) -> SearchResult | None:
+        (reply,) = self._connection.call(take.call)
+        if isinstance(reply, ResponseError):
+            if error_code(reply) == SESSION_EXPIRED or is_misdirected(reply):
+                raise reply
+            self._search_errors.report(describe_error(reply).encode())  # the queue can still be consumed in order
+            return None
+        if reply is None:
+            return None
+        rows, has_more, is_partial = reply
+        taken = take.messages(rows)
+        self._prefetcher.record(taken)
+        return SearchResult(len(taken), bool(has_more), bool(is_partial))
 
     def discard(self, queue: QueueSpec) -> bool:
         """Nothing to do: on Redis an empty queue does not exist."""
