@@ -19,7 +19,10 @@ PAUSE_PER_MESSAGE = 0.0002  # seconds
 
 @record
 class Search:
-    """Asks for up to ``limit`` messages. ``rooms`` has the most of some task names, and ``default_room`` of each other."""
+    """Asks for up to ``limit`` messages.
+
+    ``rooms`` has the most for some task names, and ``default_room`` is the most for each of the others.
+    """
 
     queue: str
     rooms: Mapping[str, int]

@@ -4,7 +4,7 @@ The count covers:
 
 * the messages that do not wait for a slot, such as those of running tasks with late acks;
 * as many more as have finished in the last HORIZON seconds, but at least a sixteenth of the slots, or MIN_AHEAD. Only
-  RabbitMQ deals out a burst in turns, so elsewhere an idle worker begins with MIN_PULLED, and takes more as tasks start;
+  RabbitMQ deals out a burst in turns, so elsewhere a worker begins with MIN_PULLED, and takes more as tasks start;
 * the tasks that the scheduler holds, so that other queues are not held up: see ``scheduling/look_ahead``.
 
 So while tasks start as they arrive, the count keeps growing up to its bound, and tasks that wait for queued ones get
@@ -25,6 +25,7 @@ from collections import Counter, deque
 from typing import NamedTuple
 
 from greenworker.broker.drivers import driver_class_for
+from greenworker.broker.search import Search
 from greenworker.broker.source import Source
 from greenworker.consumer.parts import WorkerParts
 from greenworker.consumer.queues import ConsumedQueues, Prefetch
@@ -309,8 +310,8 @@ class Pacing:
             can_hand_back=source.can_hand_back,
             is_strict=self._capacity is not None,
         )
-        # Until the next review, a fixed count would let the worker keep all that arrives, and a queue's limit would hold
-        # back a concurrency limit that has risen. On RabbitMQ, lifting a queue's limit that often would cost too much.
+        # Until the next review, a fixed count would let the worker keep all that arrives, and a queue's limit would
+        # hold back a concurrency limit that has risen. On RabbitMQ, lifting it that often would cost too much.
         exceeds_fixed_count = self._pacer is None and plan.extra > 0
         can_lift_limits = self._returning is Returning.RELEASE and not isinstance(self._pacer, OrderedPacer)
         self._ends_with_backlog = exceeds_fixed_count or (can_lift_limits and bool(plan.limits))
@@ -332,12 +333,9 @@ class Pacing:
                 services.dispatcher.release(task, queue, count)
             else:
                 services.dispatcher.republish_last(task, queue, count)
-        for search in plan.searches:
-            result = source.search(search)
-            if result is not None:
-                self._look_ahead.note_search(search.queue, result)
-                if result.has_more:
-                    self._review_at = now + INTERVAL + REVIEW_COST * len(services.ledger)
+        has_more = [_search(source, search, self._look_ahead) for search in plan.searches]
+        if any(has_more):
+            self._review_at = now + INTERVAL + REVIEW_COST * len(services.ledger)
 
     def _count_unsettled(self) -> Counter[str]:
         deliveries = (request.delivery for request in self._parts.services.ledger.at(*Stage))
@@ -367,3 +365,12 @@ class Pacing:
             finished=received - len(services.ledger),
             capacity=self._capacity,
         )
+
+
+def _search(source: Source, search: Search, look_ahead: LookAhead) -> bool:
+    """Carry out a search, and return whether another one would find more."""
+    result = source.search(search)
+    if result is None:
+        return False
+    look_ahead.note_search(search.queue, result)
+    return result.has_more

@@ -178,7 +178,7 @@ class LookAhead:
         return True
 
     def _leaves_to_pacer(self, state: HeldQueue, held: Sequence[Backlog]) -> bool:
-        """Return whether one of several processes is to keep the order, as a concurrency limit may be rising quickly."""
+        """Return whether one of several processes is to keep the order, while a concurrency limit may be rising."""
         if not self._keeps_order or self._now >= state.held_since + HELD_AFTER:
             return False
         return all(row.held_by is not RATE for row in held)  # those would add to the prefetch
@@ -268,6 +268,7 @@ class LookAhead:
         if self._is_strict or free_slots <= 0 or all(row.held_by in {None, SLOT} for row in waiting):
             return
         rooms = {row.task: max(0, self._wanted(row) - row.waiting - room) for row in waiting}
+        rooms |= {row.task: 0 for row in waiting if (row.task, row.queue) in plan.returns}  # those must come first
         plan.searches.append(Search(rows[0].queue, rooms, state.default_room, min(free_slots, MAX_FOUND)))
 
     # --- the other brokers ------------------------------------------------------------------------------------------

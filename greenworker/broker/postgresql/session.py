@@ -47,7 +47,8 @@ _READ_NAMES = """
     SELECT id, substring(rest FOR greatest(0, position('"' IN rest) - 1)) FROM (
         SELECT id, substring(head FROM nullif(position('"task":"' IN head), 0) + 8 FOR 1000) AS rest
         FROM greenworker.messages
-        WHERE queue = $1 AND owner IS NULL AND visible_at IS NULL AND coalesce(expires_at > greenworker.unix_time(), true)
+        WHERE queue = $1 AND owner IS NULL AND visible_at IS NULL
+            AND coalesce(expires_at > greenworker.unix_time(), true)
         ORDER BY rank, id LIMIT $2
     ) AS first WHERE rest IS NOT NULL"""
 # As in settle_and_claim, the lock keeps the session from ending, or from being resumed, until the claims are committed.
@@ -164,7 +165,7 @@ class PostgresSession:
         return self._database.call_raw(_READ_NAMES, [queue, limit], self.timeout)
 
     def claim_rows(self, queue: str, ids: Sequence[int], max_bytes: int) -> list[ClaimedMessage]:
-        """Claim those of these rows that are still ready. Claim none if the session has ended, which ``run`` reports."""
+        """Claim those of these rows that are still ready. An ended session gets none, and ``run`` reports it."""
         parameters = [self.id, self._epoch, self._identity, number_array(ids), min(max_bytes, CLAIM_BYTES)]
         return [message_of(queue, row) for row in self._database.call_raw(_CLAIM_ROWS, parameters, self.timeout)]
 

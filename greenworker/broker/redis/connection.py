@@ -209,6 +209,17 @@ class RedisConnection:
         _ = self.socket
         self._connection.send_packed_command(self._connection.pack_command(*command), check_health=False)
 
+    def send_commands(self, commands: Sequence[Command], timeout: float) -> None:
+        """Pipeline the commands, for ``read_replies``. Scripts go as text, so Redis needs nothing more to run them."""
+        prefixed = map(self._prefixed, commands)
+        sent = [command.by_text if isinstance(command, ScriptCall) else command for command in prefixed]
+        self.socket.settimeout(timeout)
+        self._connection.send_packed_command(pack_commands(sent), check_health=False)
+
+    def read_replies(self, count: int) -> list[Any]:
+        """Wait for the replies to ``send_commands``, within its timeout. Raises CONNECTION_ERRORS."""
+        return [self._replies.read() for _ in range(count)]
+
     def receive(self, timeout: float) -> Any:
         """Return the next reply or pub/sub message, or None after ``timeout`` seconds. Raises CONNECTION_ERRORS."""
         _ = self.socket

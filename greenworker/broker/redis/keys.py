@@ -7,6 +7,7 @@ greenworker's keys all start with ``greenworker:``. The main ones are:
 * ``held:SESSION``, a sorted set: tag of each unsettled message of the session -> its sequence number
 * ``idle:QUEUE``, a sorted set: session that waits for a message -> since when (consumer/line.py)
 * ``parked``, a sorted set of messages that are delayed on the broker: list key, NUL, message -> due time (milliseconds)
+* ``popped:QUEUE``, a list that has a message only for an instant (consumer/blocking_pops.py)
 * ``published:ID``, a string: the receipt of a publish, kept for a while so that a retry does not publish twice
 * ``searched:QUEUE:DIGEST``, a string: exists during the pause between two searches past the same task names
 * ``start:ID:RETRIES``, a string: a redelivered task that is running, or was when its process died (task_stores.py)
@@ -83,6 +84,11 @@ def held_key(session: str) -> str:
 def line_key(queue: str) -> str:
     """Return the key of the line of a queue's idle consumers."""
     return f"{OWN_PREFIX}idle:{queue}"
+
+
+def popped_key(queue: str) -> str:
+    """Return the key of the list into which a blocking pop moves a message of ``queue``."""
+    return f"{OWN_PREFIX}popped:{queue}"
 
 
 def searched_key(queue: str, tasks: Iterable[str]) -> str:

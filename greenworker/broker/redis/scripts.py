@@ -359,7 +359,7 @@ for number = 6, #KEYS do
     end
     done, read = done + #items, read + #items
     if #items < chunk then break end
-    chunk = math.max(1, math.min(8 * chunk, 400, depth - read, math.floor(readable / largest)))
+    chunk = math.max(1, math.min(8 * chunk, 100, depth - read, math.floor(readable / largest)))
   end
 end
 local is_partial = read >= depth or readable <= 0
@@ -372,6 +372,38 @@ for number = 1, #found, 2 do
   end
 end
 return #tags > 0 and hold() or {taken, has_more and 1 or 0, is_partial and 1 or 0}
+"""
+)
+
+# Takes the message that a blocking pop has just moved, if any, and wakes the consumer with the tag. A session that has
+# ended gets none.
+# KEYS: sessions, held, unacked, unacked_index, popped, the list that the message has come from.
+# ARGV: session, prefix of its tags, number of the tag, the suffix of the queue's entries in unacked, wakeup channel.
+# Returns the message like TAKE.
+ADOPT = Script(
+    _CLOCK
+    + _HOLD
+    + """
+redis.pcall('PUBLISH', ARGV[5], ARGV[2] .. ARGV[3])
+local is_alive = redis.call('ZSCORE', KEYS[1], ARGV[1])
+local message = redis.call('RPOP', KEYS[5])
+if not message then return {} end
+if not is_alive then
+  redis.call('RPUSH', KEYS[6], message)
+  return {}
+end
+note(message, KEYS[6], 0, ARGV[4])
+return hold() or taken
+"""
+)
+
+# KEYS: popped, the list that its messages have come from. Returns them to the front of that list.
+RETURN_POPPED = Script(
+    _USABLE
+    + """
+while redis.call('EXISTS', KEYS[1]) == 1 and usable(KEYS[2]) do
+  redis.call('RPUSH', KEYS[2], redis.call('LPOP', KEYS[1]))
+end
 """
 )
 

@@ -4,7 +4,8 @@ Rule: the line only decides who looks for messages, never who owns one. Whatever
 lists until scripts.TAKE moves them, and every consumer in line checks those lists now and then.
 
 A blocking pop would also wake only one consumer. But BRPOP loses the message if the process dies before it is recorded
-in ``unacked``, and BLMOVE needs a connection for each list: four per queue.
+in ``unacked``, and BLMOVE needs a connection for each list: four per queue. Only beside Celery's workers is one used
+too (blocking_pops.py).
 
 The first in line asks Redis to report the next change of the queue's lists (CLIENT TRACKING). A consumer that takes a
 message leaves the line in the same round trip, before the task can block it, and wakes the next one. It joins again at

@@ -31,12 +31,26 @@ from greenworker.broker.redis.keys import (
     Layout,
     held_key,
     line_key,
+    popped_key,
     queue_keys,
     searched_key,
     tag_of,
 )
 from greenworker.broker.redis.message import entry_end
-from greenworker.broker.redis.scripts import ACK, BEGIN, END, JOIN, LEAVE, PROMOTE, RENEW, SEARCH, TAKE, TOUCH, ScriptCall
+from greenworker.broker.redis.scripts import (
+    ACK,
+    ADOPT,
+    BEGIN,
+    END,
+    JOIN,
+    LEAVE,
+    PROMOTE,
+    RENEW,
+    SEARCH,
+    TAKE,
+    TOUCH,
+    ScriptCall,
+)
 from greenworker.broker.search import DEPTH, PAUSE_PER_MESSAGE, Search
 
 # Redis serves no other client while a script runs, so these scripts do their work in chunks.
@@ -243,6 +257,14 @@ class RedisSession:
             *rooms,
         )
         return TakeCall(call, self.id, first, [QueueQuota(queue, search.limit)], search.limit, capacity_bytes)
+
+    def adopt(self, queue: str) -> TakeCall:
+        """Return the call of scripts.ADOPT, which follows a blocking pop from ``queue``."""
+        first = self._number
+        self._number += 1
+        keys = [SESSIONS, self.held, UNACKED, UNACKED_INDEX, popped_key(queue), queue]
+        call = ADOPT(keys, self.id, f"{TAG_PREFIX}{self.id}:", first, entry_end(queue), self.channel)
+        return TakeCall(call, self.id, first, [QueueQuota(queue, 1)], 1, sys.maxsize)
 
     def join(self, queues: Sequence[str]) -> ScriptCall:
         """Return the call that joins the lines of ``queues``. Its reply is the number of sessions ahead in each."""

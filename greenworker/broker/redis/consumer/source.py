@@ -25,6 +25,7 @@ from redis.exceptions import ResponseError
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
 from greenworker.broker.redis.connection import CONNECTION_ERRORS, describe_error, error_code, is_misdirected
+from greenworker.broker.redis.consumer.blocking_pops import BlockingPops
 from greenworker.broker.redis.consumer.connections import ConsumerConnection, KeyErrorLog, PipelineStep, RefusalBackoff
 from greenworker.broker.redis.consumer.lease import (
     Lease,
@@ -88,6 +89,8 @@ class RedisSource(Source):
         reply_timeout = min(connecting.heartbeat or REPLY_TIMEOUT, REPLY_TIMEOUT, options.lease_timeout)
         self._connection = ConsumerConnection(url, connecting, reply_timeout, self._session.channel)
         self._line = WaitingLine(self._connection, self._session, self._on_found)
+        self._pops = BlockingPops(url, connecting, self._connection, self._session)
+        self._announced: list[str] = []  # the queues whose change Redis has reported since the last take
         self._restorer = Restorer(self._connection, self._session)
         self._lease = Lease(self._connection, self._session, self._restorer)
         self._search_errors = KeyErrorLog("Tasks cannot pass a backlog, because Redis refuses to search for them: %s")
@@ -193,7 +196,8 @@ class RedisSource(Source):
         with self._handling_errors():
             if self._ready() and not self._lease.overdue:
                 result = self._search(self._session.search(search, min(BATCH_BYTES, free_bytes)))
-                self._prefetcher.dispatch(self.on_delivery, self)
+        if result is not None:
+            self._prefetcher.dispatch(self.on_delivery, self)
         return result
 
     def _search(self, take: TakeCall) -> SearchResult | None:
@@ -238,6 +242,11 @@ class RedisSource(Source):
         for queue in self._prefetcher.queues:
             for call in bind_calls(queue, self._session.layout):
                 self._connection.execute(call)
+        self._return_popped()
+
+    def _return_popped(self) -> None:
+        if self._for_celery:
+            self._pops.return_popped(self._prefetcher.names)
 
     def stop(self) -> None:
         self._prefetcher.stopped = True
@@ -265,6 +274,8 @@ class RedisSource(Source):
             if not self._reconnect():
                 raise ConnectionError("the connection to Redis is broken")
         self._refusal.try_now()
+        self._collect_pops((), waits=True)
+        self._return_popped()
         self._flush_outbox()
         self.closed = True  # drop later settlements, because their messages are about to be requeued
         self._lease.end(self._prefetcher.unsettled)
@@ -283,6 +294,7 @@ class RedisSource(Source):
     def _teardown(self) -> None:
         self.closed = True
         self._connection.close()
+        self._pops.close()
         self._outbox.clear()
         self._prefetcher.clear()
 
@@ -293,6 +305,8 @@ class RedisSource(Source):
         if may_join_line:
             time.sleep(0)  # let tasks start first: joining the line would delay them, and one of them may block us
         with self._handling_errors():
+            if self._pops.pending and self._connection.up:  # a busy loop never waits, and would not hear of them
+                self._notice(self._connection.wakeups())
             if self._lease.overdue:  # others may have our messages by now, so check with Redis before dispatching
                 self._run_once()
             else:
@@ -331,6 +345,18 @@ class RedisSource(Source):
     def _notice(self, wakeups: Sequence[bytes]) -> None:
         if self._line.notice(wakeups):
             self._prefetcher.more = True
+            if self._for_celery:
+                prefix = self._session.layout.prefix
+                self._announced = [name for name in self._prefetcher.names if (prefix + name).encode() in wakeups]
+        if self._pops.pending:
+            self._collect_pops(wakeups)
+
+    def _collect_pops(self, wakeups: Sequence[bytes], *, waits: bool = False) -> None:
+        for message in self._pops.collect(wakeups, waits=waits):
+            if message.queue in self._prefetcher.wanted:
+                self._prefetcher.record([message])
+            else:  # it was when the pop began
+                self._restorer.requeue([message.tag], is_redelivery=False)
 
     def _on_found(self) -> None:
         # A key that is not a list always exists. Then only wakeups and renewals of the lease lead to a take.
@@ -407,7 +433,9 @@ class RedisSource(Source):
             self._line.outdated = True
             steps.append((take.call, functools.partial(self._on_taken, take)))
         elif idle:
-            steps += self._line.steps(self._prefetcher.wanted)
+            wanted = self._prefetcher.wanted
+            self._pops.begin(wanted)
+            steps += self._line.steps(wanted)
         if steps:
             self._connection.pipeline(steps, meanwhile)
             self._refusal.end()
@@ -417,11 +445,13 @@ class RedisSource(Source):
             may_have_more = self._lease.after_renewal(statuses[0], self._line.backoff)
             if may_have_more:
                 self._prefetcher.more = True
+            if statuses[0].dead_sessions:
+                self._return_popped()
         # Redis may hold more messages for this session than we know of: a take that was sent on a failed connection
         # can still reach Redis after ``reclaim`` has run on the new one.
         holds_unknown_messages = held and held[0] > known
         if holds_unknown_messages:
-            self._lease.reclaim(self._prefetcher.unsettled)
+            self._lease.reclaim([*self._prefetcher.unsettled, *self._pops.tags])
             self._prefetcher.more = True
 
     def _on_taken(self, take: TakeCall, reply: Any) -> None:
@@ -429,6 +459,9 @@ class RedisSource(Source):
         self._prefetcher.record_take(take, result)
         if result.left_at:
             self._line.on_left(result.left_at)
+        announced, self._announced = self._announced, []
+        if announced and not result.taken:
+            self._pops.on_vanished(announced)
 
     # --- settling
 
@@ -469,6 +502,7 @@ class RedisSource(Source):
 
     def _resume_session(self) -> None:
         """Resume the session on a new connection. Raises SessionExpiredError."""
+        self._pops.close()  # the server may be another one now
         self._lease.resume(self._prefetcher.unsettled)
         self._bind()
         self._line.rejoin()
