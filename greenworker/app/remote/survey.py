@@ -73,6 +73,7 @@ class QueueReport:
     """A queue. See QueueCounts; here ``delayed`` includes the tasks in side queues and in its ``nodes``.
 
     ``demand`` counts its waiting, prefetched, running and due tasks, without those that more workers would not help.
+    ``demand_on_broker`` is the part of it that no worker holds. ``prefetched`` leaves out Celery's nodes.
     """
 
     name: str
@@ -84,6 +85,8 @@ class QueueReport:
     paused: bool
     nodes: Sequence[str]
     demand: int = 0
+    demand_on_broker: int = 0
+    prefetched: int = 0
 
     @property
     def unconsumed(self) -> bool:
@@ -167,17 +170,19 @@ def survey(
     for side in pauses:
         if not patterns[side.task]:
             resumed[side.origin] += counts.queues[side.name].depth or 0
-    demand = _demand(counts, reported, sides, breakers, commands, resumed=resumed)
+    on_broker = _demand_on_broker(counts, reported, sides, breakers, commands, resumed=resumed)
+    demand = sum((Counter(node.demand) for node in reported.values()), on_broker)
     held = sum((Counter(node.delayed) for node in found.values()), resumed.copy())
     limited: dict[str, Counter[str]] = {}
     for side in sides:
         held[side.origin] += counts.queues[side.name].depth or 0
         if side.key not in breakers:
             limited.setdefault(side.origin, Counter())[side.task] += counts.queues[side.name].depth or 0
+    queue_reports = [_queue_report(name, counts, held[name], found, asked) for name in names]
     return Survey(
         health,
         found,
-        [replace(_queue_report(name, counts, held[name], found, asked), demand=demand[name]) for name in names],
+        [replace(each, demand=demand[each.name], demand_on_broker=on_broker[each.name]) for each in queue_reports],
         counts.delayed + held.total(),
         [side for side in (*sides, *pauses) if counts.queues[side.name].depth],
         reports(breakers, sides, counts),
@@ -194,7 +199,7 @@ def survey(
     )
 
 
-def _demand(
+def _demand_on_broker(
     counts: BrokerCounts,
     nodes: Mapping[str, NodeReport],
     sides: Sequence[SideQueue],
@@ -203,7 +208,7 @@ def _demand(
     *,
     resumed: Counter[str],
 ) -> Counter[str]:
-    """Return each queue's demand. Without a worker, tasks that wait for a limit count as one, or none would start."""
+    """Count by queue. Without a worker, tasks that wait for a limit count as one, or none would start."""
     consumed = {name for node in nodes.values() for name in node.queues if name not in node.paused}
     paused = {each.arguments["queue"] for each in commands if each.command == "pause"}
     paused = paused.union(*(node.paused for node in nodes.values())) - consumed
@@ -215,8 +220,7 @@ def _demand(
             waiting[side.origin] = waiting[side.origin] or min(depth, 1)
         elif side.task in per_worker and side.key not in breakers:
             waiting[side.origin] += depth
-    unpaused = Counter({name: count for name, count in waiting.items() if name not in paused})
-    return sum((Counter(node.demand) for node in nodes.values()), unpaused)
+    return Counter({name: count for name, count in waiting.items() if name not in paused})
 
 
 def queues_to_search(app: KnowsQueues) -> tuple[str, ...]:
@@ -290,6 +294,7 @@ def _queue_report(
         0 if name.endswith(SUFFIX) else counts.queues[dead_name(name)].depth or 0,
         bool(having) and not consuming,
         having,
+        prefetched=sum(node.prefetched.get(name, 0) for node in nodes.values()),
     )
 
 

@@ -21,8 +21,8 @@ SUMMARY = "List the queues, with their waiting, delayed and dead tasks."
 
 DESCRIPTION = """\
 List the queues that the app or a running worker declares or routes to. Add others, such as those that a router function
-chooses, with -Q. Delayed tasks wait for an ETA, a retry or a limit. ? means that the broker does not tell.
---json adds each queue's demand, for autoscalers.
+chooses, with -Q. Waiting tasks are in the queue, or prefetched by one of greenworker's workers. Delayed tasks wait for
+an ETA, a retry or a limit. ? means that the broker does not tell. --json adds each queue's demand, for autoscalers.
 
 --by-key lists the keys of limits, such as customers, that have the most waiting tasks. Pass the app and the INI file of
 the workers."""
@@ -101,9 +101,10 @@ def queue_table(queues: Iterable[QueueReport]) -> Table:
     for column in table.columns[1:-1]:
         column.justify, column.no_wrap = "right", True
     for queue in queues:
-        oldest = "" if not queue.depth else "?" if queue.oldest is None else format_elapsed(queue.oldest)
+        waiting = (queue.depth or 0) + queue.prefetched
+        oldest = "" if not waiting else "?" if queue.oldest is None else format_elapsed(queue.oldest)
         counts = ["?" if count is None else f"{count:,}" for count in (queue.delayed, queue.dead, queue.consumers)]
-        table.add_row(queue.name, f"{queue.depth or 0:,}", oldest, *counts, _state(queue))
+        table.add_row(queue.name, f"{waiting:,}", oldest, *counts, _state(queue))
     return table
 
 

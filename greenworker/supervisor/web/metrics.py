@@ -41,13 +41,14 @@ Values = Iterable[tuple[Any, ...]]
 
 @record
 class MetricRow:
-    """One metric."""
+    """One metric. One that ``needs_nodes`` would mislead unless the other nodes are asked."""
 
     name: str
     kind: str  # counter, gauge or histogram
     help: str
     labels: Labels
     read: Callable[[Overview], Values]
+    needs_nodes: bool = False
 
 
 def _histogram(start: int, sum_at: int) -> Callable[[Overview], Values]:
@@ -135,6 +136,13 @@ def _running(overview: Overview) -> Values:
     for child in overview.workers:
         running.update(child.metrics.get("running", {}))
     return (((task,), count) for task, count in running.items())
+
+
+def _demand_in_worker(overview: Overview) -> Values:
+    demand = Counter(dict.fromkeys(overview.backlog.get("depths", {}), 0))
+    for child in overview.workers:
+        demand.update(child.metrics.get("demand", {}))
+    return (((queue,), count) for queue, count in demand.items())
 
 
 def _backlog(key: str) -> Callable[[Overview], Values]:
@@ -345,9 +353,25 @@ METRICS = (
         "greenworker_queue_demand",
         "gauge",
         "The work that more workers could share: the queue's messages, and its prefetched, running and due tasks on "
-        "all nodes. Tasks that are paused or wait for a cluster-wide limit do not count.",
+        "all nodes. Tasks that are paused or wait for a cluster-wide limit do not count. The other nodes' tasks are "
+        "counted only about once a minute, so autoscalers should add up the next two metrics instead.",
         ("queue",),
         _backlog("demand"),
+        needs_nodes=True,
+    ),
+    MetricRow(
+        "greenworker_queue_demand_on_broker",
+        "gauge",
+        "The part of the demand that no worker holds.",
+        ("queue",),
+        _backlog("demand_on_broker"),
+    ),
+    MetricRow(
+        "greenworker_queue_demand_in_worker",
+        "gauge",
+        "The part of the demand that this worker runs or has prefetched at present. Aggregate it with `sum`.",
+        ("queue",),
+        _demand_in_worker,
     ),
     MetricRow(
         "greenworker_queue_oldest_seconds",
@@ -476,10 +500,12 @@ class ExpositionFormat:
     end: bytes
 
 
-def render_metrics(overview: Overview, accept: str) -> tuple[bytes, str]:
+def render_metrics(overview: Overview, accept: str, *, asks_nodes: bool = True) -> tuple[bytes, str]:
     """Return the metrics in the best format that the Accept header allows, and its content type."""
     chosen, parts = _format(accept), []
     for template in chosen.templates:
+        if template.row.needs_nodes and not asks_nodes:
+            continue
         lines, pick, series = template.lines, template.pick, template.row.read(overview)
         parts.append(template.head)
         parts += [lines % pick((*_escaped(each[0]), *each[1:-1], float(each[-1]))) for each in series]

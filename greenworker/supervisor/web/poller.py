@@ -1,7 +1,7 @@
 """Asks one worker, again and again, about the queues and about the other nodes.
 
 Rule: every node answers every supervisor that asks, so the nodes are asked often only for an open dashboard, rarely for
-Prometheus, and otherwise never. The queues are always measured, for the history.
+Prometheus unless it declines that, and otherwise never. The queues are always measured, for the history.
 """
 
 from __future__ import annotations
@@ -21,7 +21,12 @@ logger = logging.getLogger(__name__)
 TICK = 0.5  # seconds between checks whether a poll is due
 # For each kind of client: the seconds that it counts as present after a request, and the least seconds between two
 # polls of the queues, and of the nodes. On Redis, these take about 4 ms and 70 ms of the worker's CPU time.
-CLIENTS = {"dashboard": (15.0, 5.0, 10.0), "status": (120.0, 5.0, 60.0), "metrics": (120.0, 15.0, 60.0)}
+CLIENTS = {
+    "dashboard": (15.0, 5.0, 10.0),
+    "status": (120.0, 5.0, 60.0),
+    "metrics": (120.0, 15.0, 60.0),
+    "own metrics": (120.0, 15.0, math.inf),
+}
 IDLE_INTERVAL = 60.0  # seconds between polls of the queues without a client
 # Seconds added to the interval for each queue, waiting message (the embedded broker counts rows) and node. A poll then
 # takes about 1 % of a worker's time. Timing the poll would not do: it mostly waits, longest in a busy worker.
@@ -59,7 +64,7 @@ class Poller:
         pause = min(PER_QUEUE * len(depths) + PER_MESSAGE * sum(depths.values()), IDLE_INTERVAL)
         queue_interval = pause + min((row[1] for row in present), default=IDLE_INTERVAL)
         node_interval = pause + min((row[2] for row in present), default=math.inf)
-        if not present:
+        if math.isinf(node_interval):
             overview.fleet.forget()  # it would be stale by the next request
         elif now - self._nodes_at >= node_interval + PER_NODE * len(overview.fleet.nodes):
             self._nodes_at = now

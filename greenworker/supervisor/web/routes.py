@@ -157,8 +157,12 @@ class HttpRoutes:
         return _health(self._overview.readiness_problem(request.query.get("worker", "")))
 
     def _metrics(self, request: HttpRequest) -> HttpResponse:
-        self.poller.note("metrics")
-        text, content_type = render_metrics(self._overview, request.headers.get("accept", ""))
+        nodes = request.query.get("nodes", "yes")
+        if nodes not in ("yes", "no"):
+            raise BadRequestError(HTTPStatus.BAD_REQUEST, f"expected yes or no for nodes, got {nodes!r:.100}")
+        asks_nodes = nodes == "yes"
+        self.poller.note("metrics" if asks_nodes else "own metrics")
+        text, content_type = render_metrics(self._overview, request.headers.get("accept", ""), asks_nodes=asks_nodes)
         return HttpResponse(text, content_type, headers=SECURITY_HEADERS)
 
     # --- the dashboard's data ---------------------------------------------------------------------------------------

@@ -80,6 +80,7 @@ class WorkerInspector:
             "idle_because": self._idle_reason(),
             "slots": worker.pool.size,
             "prefetched": len(worker.ledger) - len(running),
+            "demand": dict(worker.consumer.node.dispatcher.demand().most_common(MAX_QUEUES)),
             "results_waiting": worker.consumer.parts.results.waiting,
             "results_fault": bounded_text(worker.consumer.parts.results.fault, MAX_ARGUMENT_CHARS),
             "lag": max(worker.loop_watch.lag.delays(), default=0.0),

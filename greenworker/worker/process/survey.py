@@ -198,6 +198,7 @@ class Surveyor(Backlog):
             "depths": {queue.name: queue.depth or 0 for queue in found.queues},
             "prefetched": dict(prefetched),
             "demand": {queue.name: queue.demand for queue in found.queues},
+            "demand_on_broker": {queue.name: queue.demand_on_broker for queue in found.queues},
             "task_controls": {
                 "max_running": found.max_running,
                 "paused_tasks": [asdict(each) for each in found.paused_tasks],

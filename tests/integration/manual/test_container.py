@@ -97,13 +97,12 @@ def probe(name, port):
 def demand(port):
     """Return the value that the autoscaler's query would get from this pod, or None if the pod does not serve it."""
     [trigger] = AUTOSCALER["spec"]["triggers"]
-    series = re.fullmatch(r"max\((.+)\)", trigger["metadata"]["query"])[1]
+    parts = re.fullmatch(r"max\((.+)\) \+ sum\((.+)\)", trigger["metadata"]["query"]).groups()
     headers = {"Authorization": f"Bearer {TOKEN}"}
-    metrics = httpx.get(f"http://127.0.0.1:{port}/metrics", headers=headers, timeout=TIMEOUT, trust_env=False)
-    for line in metrics.text.splitlines():
-        if line.startswith(f"{series} "):
-            return float(line.removeprefix(series))
-    return None
+    url = f"http://127.0.0.1:{port}/metrics?nodes=no"
+    lines = httpx.get(url, headers=headers, timeout=TIMEOUT, trust_env=False).text.splitlines()
+    values = [float(line.removeprefix(series)) for series in parts for line in lines if line.startswith(f"{series} ")]
+    return sum(values) if len(values) == len(parts) else None
 
 
 @pytest.mark.full

@@ -54,6 +54,7 @@ def test_errors_are_added_up_over_nodes() -> None:
     [
         (None, 1, {"backlog": 10}),
         ("metrics", 1, {"backlog": 30, "fleet": 10}),
+        ("own metrics", 200, {"backlog": 39}),
         ("dashboard", 1, {"backlog": 57, "fleet": 58}),
         ("dashboard", 40, {"backlog": 87, "fleet": 30}),
     ],
