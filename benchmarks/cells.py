@@ -22,6 +22,7 @@ from benchmarks import (
     overload,
     postgresql,
     rates,
+    scale_out,
     scraping,
     slow_calls,
     streams,
@@ -60,6 +61,7 @@ SHORT_TASK_POOLS = (PREFORK(2), PREFORK(32), *THREADED_POOLS)  # more children o
 WIDE_POOLS = (*map(PREFORK, (32, 48, 64, 90)), *THREADED_POOLS)  # two children would deliver ten webhooks a second
 NO_FLAGS, CELERY_NO_FLAGS, BEST_FIXED = "greenworker (no flags)", "celery (no flags)", "celery (-c 20)"
 CELERY_THREADS, THREAD_SAFE = "celery (-P threads -c N)", "greenworker (--thread-safe -c N)"
+TWO_CHILDREN, PREFORK_2 = "greenworker (--children 2)", "celery (-c 2)"
 NO_DISK = "greenworker (no disk)"
 BROKERS = {"RabbitMQ": "rabbitmq", "Redis": "redis", "the embedded broker": "embedded"}
 ON_POSTGRESQL = "greenworker (PostgreSQL)"
@@ -839,6 +841,17 @@ CELLS = {
         shown=(fleet.per_task(2), fleet.per_task(40), fleet.IDLE),
         note="Commands inside scripts count, and so does what idle workers send meanwhile. greenworker has its "
         "defaults; Celery runs without heartbeats and gossip.",
+    ),
+    "scale-out": Cell(
+        "Up to four workers and a backlog of exports",
+        scale_out.all_rows,
+        (TWO_CHILDREN, PREFORK_2),
+        [Goal(f"times Celery's {unit}", ratio(TWO_CHILDREN, PREFORK_2, unit), most=1.1) for unit in scale_out.UNITS],
+        once=True,
+        tall=True,
+        shown=scale_out.UNITS,
+        note="The exports sleep in child processes. The broker is Redis, unless a row names another. The autoscaler "
+        "reads the queue's length every three seconds.",
     ),
     "latency": Cell(
         "Latency from the call to the task's start, on an idle worker, RabbitMQ",

@@ -17,6 +17,7 @@ SHOP = "-A benchmarks.apps.shop.celery worker -l INFO"
 POOLED_SHOP = SHOP.replace("shop.celery", "shop.pooled")
 OFFICE = "-A benchmarks.apps.office.celery worker"
 SQLALCHEMY = "-A benchmarks.apps.celery_sqlalchemy worker -c 2"
+EXPORTS = "-A benchmarks.apps.celery_exports worker"
 ASSISTANT = "-A benchmarks.apps.assistant worker"
 ALONE = "--without-gossip --without-mingle --without-heartbeat"
 DRAMATIQ = "dramatiq-gevent -p 1 -t {slots}"
@@ -189,6 +190,8 @@ CONTENDERS = {
         "celery-django", f"celery {OFFICE} -P gevent -c 500", package="celery", all_processors=True
     ),
     "celery (-c 20)": Contender("celery-django", f"celery {OFFICE} -c 20", package="celery", processes=20),
+    "greenworker (--children 2)": Contender("greenworker", f"greenworker {EXPORTS} --children 2", all_processors=True),
+    "celery (-c 2)": Contender("celery", f"celery {EXPORTS} -c 2", processes=2),
     "greenworker (no disk)": Contender("greenworker", "greenworker -A partners.celery worker"),
     "celery (-P threads -c N)": Contender(WITH_OPENAI, f"celery {ASSISTANT} -P threads -c {{slots}}", package="celery"),
     **{

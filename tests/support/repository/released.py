@@ -19,6 +19,7 @@ COMMITS = {
     "0.7.0": "4f91fae4",
     "0.8.0": "a1019ce7",
     "0.9.0": "2bcbfaab",
+    "0.10.0": "bb15c987",
 }
 RELEASES = tuple(COMMITS)  # oldest first
 
