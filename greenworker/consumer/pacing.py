@@ -39,6 +39,7 @@ MIN_AHEAD = 64  # enough to keep the acks of a burst of fast tasks batched
 MIN_PULLED = 4  # messages
 FILL_ROUNDS = 16  # with early acks, this many round trips to the broker fill an idle pool of any size
 INTERVAL = 0.02  # seconds between updates
+FILL_INTERVAL = 0.003  # the same while a pacer that pulls lets a pool fill
 SLOW_INTERVAL = 0.25  # seconds between updates while the pool is full, and between reviews of the held tasks
 REVIEW_COST = 1e-5  # seconds added to that interval for each task in the worker, since a review counts them
 MIN_POLL = 0.001  # seconds; with ``disable_prefetch``, the shortest wait before the loop looks for a free slot again
@@ -75,7 +76,9 @@ class Pacer:
         self._finished: deque[tuple[float, int]] = deque()  # samples of (time, Load.finished)
         self._peak = 0  # the highest count that was called for since the last chance to shrink
         self._started = 0  # Load.started at the last update
+        self._running = 0  # the same for Load.running
         self._shrink_at = -math.inf
+        self.interval = INTERVAL  # the least seconds until the next update
         self.count = self._min_ahead(slots, running=0)
 
     def update(self, now: float, load: Load, bound: int) -> float:
@@ -85,6 +88,9 @@ class Pacer:
         """
         free = max(0, load.slots - load.running)
         ahead = self._ahead(now, load)
+        is_filling = self._pulls and load.running > self._running and ahead < self._full_ahead(load.slots)
+        self.interval = FILL_INTERVAL if is_filling else INTERVAL
+        self._running = load.running
         # Those that have just started may be about to be acked early, so they count from the next update.
         fresh = max(0, load.started - self._started)
         self._started = load.started
@@ -112,7 +118,7 @@ class Pacer:
         if self.count == bound or not may_need_more:
             return SHRINK_INTERVAL
         # The start of a task with a late ack does not wake the loop, so the loop has to look again by itself.
-        return INTERVAL if free else SLOW_INTERVAL
+        return self.interval if free else SLOW_INTERVAL
 
     def _ahead(self, now: float, load: Load) -> int:
         return max(self._min_ahead(load.slots, load.running), self._recently_finished(now, load.finished))
@@ -120,11 +126,13 @@ class Pacer:
     def _min_ahead(self, slots: int, running: int) -> int:
         if self._is_cautious:
             return MIN_KEPT if self._looks_ahead else 1
-        at_least = MIN_AHEAD if self._looks_ahead else 1
-        ahead = max(at_least, slots // FILL_ROUNDS)
         if self._pulls:
-            return min(ahead, max(MIN_PULLED, running // 2))
-        return ahead
+            return min(self._full_ahead(slots), max(MIN_PULLED, running // 2))
+        return self._full_ahead(slots)
+
+    def _full_ahead(self, slots: int) -> int:
+        at_least = MIN_AHEAD if self._looks_ahead else 1
+        return max(at_least, slots // FILL_ROUNDS)
 
     def _recently_finished(self, now: float, finished: int) -> int:
         """Return how many tasks have finished in HORIZON seconds. Starts would overstate the rate as a pool fills."""
@@ -244,10 +252,10 @@ class Pacing:
         if self._pacer is None:
             wait = math.inf
         elif wait <= 0:
-            self._due_at = now + INTERVAL
             if self._is_strict:
                 self._update_capacity(source)
             wait = self._pacer.update(now, self._load(source), self._prefetch.base)
+            self._due_at = now + self._pacer.interval
             self._prefetch.pace(source, self._pacer.count)
         if self._ends_with_backlog and not self._parts.pool.pending:
             self._ends_with_backlog = False

@@ -264,12 +264,14 @@ class LookAhead:
 
     def _plan_search(self, state: HeldQueue, rows: Sequence[Backlog], room: int, free_slots: int, plan: Plan) -> None:
         """Plan to search for what could start. The next ``room`` messages of the queue come without that."""
-        waiting = [row for row in rows if row.waiting]
-        if self._is_strict or free_slots <= 0 or all(row.held_by in {None, SLOT} for row in waiting):
+        starting = [row for row in rows if row.held_by is None and row.waited < HELD_AFTER]
+        stuck = [row for row in rows if row.waiting and row not in starting]
+        limit = min(MAX_FOUND, free_slots - sum(row.waiting for row in starting))
+        if self._is_strict or limit <= 0 or all(row.held_by in {None, SLOT} for row in stuck):
             return
-        rooms = {row.task: max(0, self._wanted(row) - row.waiting - room) for row in waiting}
-        rooms |= {row.task: 0 for row in waiting if (row.task, row.queue) in plan.returns}  # those must come first
-        plan.searches.append(Search(rows[0].queue, rooms, state.default_room, min(free_slots, MAX_FOUND)))
+        rooms = {row.task: max(0, self._wanted(row) - row.waiting - room) for row in stuck}
+        rooms |= {row.task: 0 for row in stuck if (row.task, row.queue) in plan.returns}  # those must come first
+        plan.searches.append(Search(rows[0].queue, rooms, state.default_room, limit))
 
     # --- the other brokers ------------------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from greenworker.consumer.pacing import INTERVAL, MIN_AHEAD, Load, OrderedPacer, Pacer
+from greenworker.consumer.pacing import MIN_AHEAD, MIN_PULLED, Load, OrderedPacer, Pacer
 
 ROUND_TRIP = 0.01  # seconds; one step of the simulation
 
@@ -56,7 +56,7 @@ class Simulation:
             load = Load(self.slots, self.running, self.waiting, unacked, self.finished + self.running, self.finished)
             count = self.pacer.count
             self.wake_at = self.now + self.pacer.update(self.now, load, 2 * self.slots)
-            self.due_at = self.now + INTERVAL
+            self.due_at = self.now + self.pacer.interval
             self.changes += count != self.pacer.count
             assert 1 <= self.pacer.count <= 2 * self.slots
 
@@ -111,6 +111,25 @@ def test_pool_fills_when_task_starts_do_not_wake_the_loop() -> None:
     worker.starts_per_step = 10
     worker.run(1.1)
     assert worker.running == worker.slots
+
+
+@each_ack
+def test_a_pacer_that_pulls_takes_few_tasks_that_cannot_start(late: bool) -> None:
+    worker = Simulation(late, lambda: math.inf)
+    worker.pacer = Pacer(1_000, pulls=True)
+    worker.starts_per_step = 2
+    worker.step()
+    worker.starts_per_step = 0
+    worker.run(10)
+    assert worker.waiting <= 2 * MIN_PULLED
+
+
+@each_ack
+def test_a_pacer_that_pulls_fills_a_large_pool_quickly(late: bool) -> None:
+    worker = Simulation(late, lambda: math.inf, 10_000)
+    worker.pacer = Pacer(10_000, pulls=True)
+    worker.run(0.35)
+    assert worker.running == 10_000
 
 
 def test_a_cautious_pacer_takes_more_only_as_tasks_finish() -> None:
