@@ -172,7 +172,8 @@ class LookAhead:
         if not row.waiting:
             return False
         if row.held_by is RATE:
-            return self._returning is Returning.RELEASE and task_names == 1 and row.queue not in self._too_long
+            can_search = self._returning is Returning.RELEASE and not self._is_strict
+            return can_search and task_names == 1 and row.queue not in self._too_long
         if row.held_by is None or row.held_by is SLOT:
             return not self._is_fixed and (row.held_by is SLOT or row.waited >= HELD_AFTER)
         return True
