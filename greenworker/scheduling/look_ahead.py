@@ -237,7 +237,8 @@ class LookAhead:
             if row.task in state.stalled:
                 wanted = max(wanted, MAX_LOOK_AHEAD)
             rooms.append(wanted - row.waiting)
-            if row.held_by not in {None, SLOT}:  # so that other queues are not held up
+            wait = row.held_by or SLOT
+            if wait.looks_ahead or (can_release and wait is not SLOT):  # so that other queues are not held up
                 # kombu's transports cannot limit a single queue, so only the total stops its backlog.
                 extra += min(row.waiting, wanted) if self._returning is Returning.NEVER else row.waiting
         state.extra = _steady(state.extra, extra)
