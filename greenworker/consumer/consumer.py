@@ -473,6 +473,7 @@ class Consumer:
         self.custom_consumers.close()
         self.source = None
         self.prefetch.adjustment = 0
+        self.prefetch.is_fixed = False
         self.parts.services.ledger.connection_lost(self.parts.services.clock.monotonic())
 
     def _run_calls_until_stopped(self) -> None:

@@ -233,11 +233,13 @@ def _binding(queue: QueueSpec) -> dict[str, str]:
 class Prefetch:
     """Adapts the prefetch to the pool size, the number of deferred tasks, and crashes.
 
-    Only the loop uses it, except for ``adjustment``: what a project has added to the count on this connection.
+    Only the loop uses it, except for ``is_fixed`` and ``adjustment``: what a project has added to the count on this
+    connection.
     """
 
     def __init__(self, pool: Pool, multiplier: float, deferred_limit: int, max_bytes: int = sys.maxsize) -> None:
         self.adjustment = 0
+        self.is_fixed = False  # the project has set the count on this connection, so it is not paced
         self.paced: int | None = None  # the part of ``base`` that is needed now; None means all of it
         self.look_ahead = 0  # for the tasks that the scheduler holds
         self.ceiling = sys.maxsize  # the sum of the queues' own limits, if all have one
@@ -262,7 +264,7 @@ class Prefetch:
     def target(self) -> int:
         """Return the prefetch count for the current state, at least 1."""
         count = self.base + self.adjustment
-        if self.paced is not None:
+        if self.paced is not None and not self.is_fixed:
             count = min(count, self.paced + max(0, self.adjustment))
         return min(max(1, count) + self.headroom + self.look_ahead, self.ceiling)
 
