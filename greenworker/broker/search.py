@@ -4,7 +4,7 @@ Rules:
 
 * A search takes the messages that it finds, like any other delivery. It does not touch the rest.
 * After a search that has left nothing to find, all workers together pause for a time that grows with the messages that
-  it has read. So searching costs the broker about a hundredth of its time, however large the fleet is.
+  it has read. So searching costs the broker a few hundredths of its time, however large the fleet is.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ from greenworker.base.records import record
 class Wait:
     """``reason`` is a word for programs, and ``text`` completes the sentence "The task waits for ...".
 
-    With ``looks_ahead``, the worker raises its prefetch meanwhile even on RabbitMQ, where that costs much, so that other
-    queues are not held up. That is pointless if their tasks would wait too, or if the wait is short.
+    With ``looks_ahead``, the worker raises its prefetch meanwhile even on RabbitMQ, where that costs much, so that
+    other queues are not held up. That is pointless if their tasks would wait too, or if the wait is short.
 
     A wait that ``is_adaptive`` rests on a guess of the worker, and not on a setting or a real resource. The scheduler
     ignores it below the baseline.
