@@ -152,6 +152,7 @@ def test_search_takes_nothing_after_a_stop_or_from_a_cancelled_queue(broker):
 # --- Redis
 
 
+@pytest.mark.full
 def test_workers_on_redis_share_the_pause_if_they_search_past_the_same_names(own_redis):
     first = behind_backlog(own_redis, ["mail"], backlog=DEPTH - 10)
     second = own_redis.consume(prefetch=1)
@@ -160,6 +161,7 @@ def test_workers_on_redis_share_the_pause_if_they_search_past_the_same_names(own
     assert second.source.search(search_of()).taken == 1
 
 
+@pytest.mark.full
 def test_search_on_redis_reads_a_limited_number_of_bytes(own_redis):
     consumer = behind_backlog(own_redis, [], backlog=2)
     own_redis.publish(range(2, 40), padding="x" * (SEARCH_BYTES // 16))
@@ -167,6 +169,7 @@ def test_search_on_redis_reads_a_limited_number_of_bytes(own_redis):
     assert consumer.source.search(search_of()) == SearchResult(0, has_more=False, is_partial=True)
 
 
+@pytest.mark.full
 def test_search_on_redis_leaves_messages_that_only_seem_to_have_another_name(own_redis):
     consumer = behind_backlog(own_redis, [])
     nested = json.dumps({"headers": {"context": {"task": "mail"}, "task": "shop.add"}})
@@ -178,6 +181,7 @@ def test_search_on_redis_leaves_messages_that_only_seem_to_have_another_name(own
     assert (consumer.numbers, redis.llen(QUEUE.name)) == ([10_000], 19 + len(odd))
 
 
+@pytest.mark.full
 def test_search_works_while_redis_is_out_of_memory(own_redis):
     consumer = behind_backlog(own_redis, ["mail"])
     client(own_redis.url).config_set("maxmemory", 1)
@@ -185,6 +189,7 @@ def test_search_works_while_redis_is_out_of_memory(own_redis):
 
 
 @pytest.mark.parametrize("command", ["lrange", "lrem", "set", "hset"])
+@pytest.mark.full
 def test_a_refused_search_loses_nothing_and_the_queue_is_still_consumed(own_redis, command):
     consumer = behind_backlog(own_redis, ["mail"])
     redis = client(own_redis.url)

@@ -183,6 +183,7 @@ def test_a_rolling_upgrade_in_a_backlog_loses_and_repeats_nothing(open_scene: Op
 
 
 def test_greenworker_gets_its_share_beside_celery_on_redis(open_scene: OpenScene) -> None:
+    """Tasks arrive as fast as both workers together can run them, which never fills Celery's prefetch."""
     scene = open_scene("redis")
     environ = {**scene.journal.environ, **environ_of(scene, "celery", {})}
     environ["PYTHONPATH"] = os.pathsep.join(map(str, (scene.folder, REPOSITORY)))
@@ -190,8 +191,8 @@ def test_greenworker_gets_its_share_beside_celery_on_redis(open_scene: OpenScene
         start(scene, "ours", "early", "-c", "4", "--isolation", "process")
         ids = []
         for _ in range(24):
-            ids.append(scene.celery.send_task("tests.export", [1.0]).id)
-            wait_until(lambda: ids[-1] in scene.ids("received"))
+            ids.append(scene.celery.send_task("tests.export", [2.0]).id)
+            time.sleep(0.25)
         assert_each_ran_once(scene, ids)
     assert min(shares(scene)["ours"], shares(scene)["celery"]) >= 8, shares(scene)
 

@@ -15,6 +15,7 @@ Rules:
 from __future__ import annotations
 
 import logging
+import math
 import re
 import time
 from collections.abc import Collection, Iterable, Sequence
@@ -33,6 +34,7 @@ from greenworker.errors import BrokerError
 logger = logging.getLogger(__name__)
 
 POP_TIMEOUT = 1  # seconds; a pop cannot be cancelled, so a shutdown may wait this long
+CHECK_DELAY = 0.05  # seconds for a worker of Celery's that has got a message to block again
 RETRY_DELAY = 60.0  # seconds after a failure
 # Consumers stop blocking GAP seconds before each multiple of PERIOD. Otherwise they would take each other for Celery's.
 PERIOD = 600.0  # seconds
@@ -63,7 +65,9 @@ class BlockingPops:
         self._options = options
         self._connection = connection
         self._session = session
-        self._retry_at = 0.0  # monotonic
+        self._vanished: set[str] = set()  # the queues that have lost a message since the last check for a rival
+        self._check_at = math.inf  # monotonic, like the next
+        self._retry_at = 0.0
         self._has_logged = False
 
     @property
@@ -73,13 +77,26 @@ class BlockingPops:
 
     def on_vanished(self, queues: Collection[str]) -> None:
         """Note that Redis has reported a change of these queues, which were empty again a moment later."""
-        new = [queue for queue in queues if queue not in self._until]
-        if not new or time.monotonic() < self._retry_at or not self._has_rival():
+        if time.monotonic() >= self._retry_at:
+            self._vanished.update(queue for queue in queues if queue not in self._until)
+        if self._vanished:
+            self._check_at = min(self._check_at, time.monotonic() + CHECK_DELAY)
+
+    @property
+    def due_in(self) -> float:
+        """Seconds until ``begin`` must be called."""
+        return max(0.0, self._check_at - time.monotonic())
+
+    def _check(self) -> None:
+        queues = sorted(self._vanished)
+        self._vanished.clear()
+        self._check_at = math.inf
+        if not self._has_rival():
             return
-        self._until |= dict.fromkeys(new, _end_of_period() - GAP)
+        self._until |= dict.fromkeys(queues, _end_of_period() - GAP)
         if not self._has_logged:
             self._has_logged = True
-            logger.info("Celery's workers seem to wait on queue %s too; taking turns with them", new[0])
+            logger.info("Celery's workers seem to wait on queue %s too; taking turns with them", queues[0])
 
     def _has_rival(self) -> bool:
         info, sessions = self._connection.call(("INFO", "clients"), ("ZCARD", SESSIONS))
@@ -90,6 +107,8 @@ class BlockingPops:
 
     def begin(self, wanted: Sequence[str]) -> None:
         """Block on those of the ``wanted`` queues for which that is needed."""
+        if self._vanished and not self.due_in:
+            self._check()
         for queue in self._until.keys() - self.pending.keys():
             if time.time() >= self._until[queue]:
                 del self._until[queue]

@@ -380,7 +380,7 @@ class RedisSource(Source):
         retry_in = self._refusal.retry_in
         if retry_in:
             return retry_in
-        return min(self._lease.due_in, self._line.due_in(self._prefetcher.wanted))
+        return min(self._lease.due_in, self._pops.due_in, self._line.due_in(self._prefetcher.wanted))
 
     def _ready(self) -> bool:
         """Return whether commands can be sent now, after reconnecting if that is needed and due."""

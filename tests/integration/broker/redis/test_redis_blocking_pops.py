@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -16,6 +17,8 @@ from greenworker.broker.redis.keys import SESSIONS, UNACKED, popped_key
 from tests.support.broker.redis_scenes import Consumer, consuming, open_publisher, outgoing, publish
 from tests.support.polling import wait_until
 from tests.support.servers.redis_server import RedisServer, client
+
+pytestmark = pytest.mark.full
 
 
 @pytest.fixture
@@ -39,6 +42,7 @@ def rival(url: str, key: str = "q") -> Iterator[list[int]]:
     def pop_all() -> None:
         while (reply := redis.brpop([key, "stop"], 30))[0] != b"stop":
             got.append(int(json.loads(reply[1])["headers"]["id"]))
+            time.sleep(0.01)  # Celery, too, handles a message before it blocks again
 
     thread = threading.Thread(target=pop_all)
     thread.start()
@@ -53,7 +57,7 @@ def rival(url: str, key: str = "q") -> Iterator[list[int]]:
 def send_one_by_one(url: str, consumer: Consumer, theirs: list[int], count: int, **connecting: str) -> None:
     publisher = open_publisher(url, **connecting)
     for number in range(count):
-        consumer.pump_for(0.03)
+        consumer.pump_for(0.08)
         publisher.publish([outgoing(number)])
         consumer.pump_until(lambda: len(consumer.got) + len(theirs) > number)  # noqa: B023
     publisher.close()
