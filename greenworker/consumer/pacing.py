@@ -3,8 +3,9 @@
 The count covers:
 
 * the messages that do not wait for a slot, such as those of running tasks with late acks;
-* as many more as have finished in the last HORIZON seconds, but at least a sixteenth of the slots, or MIN_AHEAD;
-* the tasks that the scheduler holds, so that others can pass them: see ``scheduling/look_ahead``.
+* as many more as have finished in the last HORIZON seconds, but at least a sixteenth of the slots, or MIN_AHEAD. Only
+  RabbitMQ deals out a burst in turns, so elsewhere a worker begins with MIN_PULLED, and takes more as tasks start;
+* the tasks that the scheduler holds, so that other queues are not held up: see ``scheduling/look_ahead``.
 
 So while tasks start as they arrive, the count keeps growing up to its bound, and tasks that wait for queued ones get
 them. It grows at once, with a margin, and shrinks rarely, because a change takes round trips on RabbitMQ.
@@ -24,6 +25,7 @@ from collections import Counter, deque
 from typing import NamedTuple
 
 from greenworker.broker.drivers import driver_class_for
+from greenworker.broker.search import Search
 from greenworker.broker.source import Source
 from greenworker.consumer.parts import WorkerParts
 from greenworker.consumer.queues import ConsumedQueues, Prefetch
@@ -34,8 +36,10 @@ from greenworker.settings.baseline import baseline_of
 
 HORIZON = 2.0  # seconds of work
 MIN_AHEAD = 64  # enough to keep the acks of a burst of fast tasks batched
+MIN_PULLED = 4  # messages
 FILL_ROUNDS = 16  # with early acks, this many round trips to the broker fill an idle pool of any size
 INTERVAL = 0.02  # seconds between updates
+FILL_INTERVAL = 0.003  # the same while a pacer that pulls lets a pool fill
 SLOW_INTERVAL = 0.25  # seconds between updates while the pool is full, and between reviews of the held tasks
 REVIEW_COST = 1e-5  # seconds added to that interval for each task in the worker, since a review counts them
 MIN_POLL = 0.001  # seconds; with ``disable_prefetch``, the shortest wait before the loop looks for a free slot again
@@ -61,17 +65,21 @@ class Load(NamedTuple):
 class Pacer:
     """Computes ``count``. With ``looks_ahead`` off, it covers only the tasks that can start now.
 
-    If it ``is_cautious``, only finished tasks make it take more ahead than prefork does.
+    If it ``is_cautious``, only finished tasks make it take more ahead than prefork does. If it ``pulls``, the first
+    worker to ask could get a whole burst, so it takes no more ahead than half of what is running.
     """
 
-    def __init__(self, slots: int, *, looks_ahead: bool = True, is_cautious: bool = False) -> None:
+    def __init__(self, slots: int, *, looks_ahead: bool = True, is_cautious: bool = False, pulls: bool = False) -> None:
+        self._pulls = pulls
         self._looks_ahead = looks_ahead
         self._is_cautious = is_cautious
         self._finished: deque[tuple[float, int]] = deque()  # samples of (time, Load.finished)
         self._peak = 0  # the highest count that was called for since the last chance to shrink
         self._started = 0  # Load.started at the last update
+        self._running = 0  # the same for Load.running
         self._shrink_at = -math.inf
-        self.count = self._min_ahead(slots)
+        self.interval = INTERVAL  # the least seconds until the next update
+        self.count = self._min_ahead(slots, running=0)
 
     def update(self, now: float, load: Load, bound: int) -> float:
         """Update ``count``, to at most ``bound``.
@@ -80,6 +88,9 @@ class Pacer:
         """
         free = max(0, load.slots - load.running)
         ahead = self._ahead(now, load)
+        is_filling = self._pulls and load.running > self._running and ahead < self._full_ahead(load.slots)
+        self.interval = FILL_INTERVAL if is_filling else INTERVAL
+        self._running = load.running
         # Those that have just started may be about to be acked early, so they count from the next update.
         fresh = max(0, load.started - self._started)
         self._started = load.started
@@ -107,14 +118,19 @@ class Pacer:
         if self.count == bound or not may_need_more:
             return SHRINK_INTERVAL
         # The start of a task with a late ack does not wake the loop, so the loop has to look again by itself.
-        return INTERVAL if free else SLOW_INTERVAL
+        return self.interval if free else SLOW_INTERVAL
 
     def _ahead(self, now: float, load: Load) -> int:
-        return max(self._min_ahead(load.slots), self._recently_finished(now, load.finished))
+        return max(self._min_ahead(load.slots, load.running), self._recently_finished(now, load.finished))
 
-    def _min_ahead(self, slots: int) -> int:
+    def _min_ahead(self, slots: int, running: int) -> int:
         if self._is_cautious:
             return MIN_KEPT if self._looks_ahead else 1
+        if self._pulls:
+            return min(self._full_ahead(slots), max(MIN_PULLED, running // 2))
+        return self._full_ahead(slots)
+
+    def _full_ahead(self, slots: int) -> int:
         at_least = MIN_AHEAD if self._looks_ahead else 1
         return max(at_least, slots // FILL_ROUNDS)
 
@@ -177,7 +193,7 @@ class Pacing:
         self._capacity: int | None = None  # see Load
         self._floor = 0  # the least capacity
         self._needs_review = parts.services.fair is not None
-        self._exceeds_fixed_count = False  # to look past held tasks
+        self._ends_with_backlog = False  # the last plan must be replaced as soon as no task waits
         self._due_at = 0.0  # when the count is next updated (monotonic)
         self._review_at = 0.0  # when the held tasks are next reviewed (monotonic)
         self._had_room_at = 0.0  # when a message could last have started at once (monotonic)
@@ -201,7 +217,9 @@ class Pacing:
                 self._pacer = OrderedPacer(parts.pool.size, 0.0 if can_release else ORDERED_SHRINK_DELAY)
             else:
                 is_cautious = is_auto and not can_release
-                self._pacer = Pacer(parts.pool.size, looks_ahead=not self._disabled, is_cautious=is_cautious)
+                self._pacer = Pacer(
+                    parts.pool.size, looks_ahead=not self._disabled, is_cautious=is_cautious, pulls=can_release
+                )
             self._is_strict = is_auto and (self._disabled or self.has_recipe_for_long_tasks())
             if self._is_strict:
                 self._floor = baseline_of(parts.settings).concurrency
@@ -234,14 +252,13 @@ class Pacing:
         if self._pacer is None:
             wait = math.inf
         elif wait <= 0:
-            self._due_at = now + INTERVAL
             if self._is_strict:
                 self._update_capacity(source)
             wait = self._pacer.update(now, self._load(source), self._prefetch.base)
+            self._due_at = now + self._pacer.interval
             self._prefetch.pace(source, self._pacer.count)
-        if self._exceeds_fixed_count and not self._parts.pool.pending:
-            # With a fixed count, the worker would keep all that arrives until the next review.
-            self._exceeds_fixed_count = False
+        if self._ends_with_backlog and not self._parts.pool.pending:
+            self._ends_with_backlog = False
             self._review_at = now
         if self._parts.pool.pending or self._needs_review:
             if now >= self._review_at:
@@ -278,7 +295,7 @@ class Pacing:
             self._capacity = None  # their subtasks may be behind the backlog
 
     def _review(self, source: Source, now: float) -> None:
-        """Look further past the held tasks, or return those that would wait too long."""
+        """Limit the queues of held tasks, return those that would wait too long, and search for others."""
         services = self._parts.services
         self._review_at = now + SLOW_INTERVAL + REVIEW_COST * len(services.ledger)
         self._needs_review = bool(self._parts.pool.pending)
@@ -296,11 +313,16 @@ class Pacing:
             backlogs,
             prefetch=prefetch,
             is_full=source.unsettled >= prefetch,
+            free_slots=self._parts.pool.size - self._parts.pool.busy,
             count_unsettled=self._count_unsettled,
             can_hand_back=source.can_hand_back,
             is_strict=self._capacity is not None,
         )
-        self._exceeds_fixed_count = self._pacer is None and plan.extra > 0
+        # Until the next review, a fixed count would let the worker keep all that arrives, and a queue's limit would
+        # hold back a concurrency limit that has risen. On RabbitMQ, lifting it that often would cost too much.
+        exceeds_fixed_count = self._pacer is None and plan.extra > 0
+        can_lift_limits = self._returning is Returning.RELEASE and not isinstance(self._pacer, OrderedPacer)
+        self._ends_with_backlog = exceeds_fixed_count or (can_lift_limits and bool(plan.limits))
         if services.fair is not None:
             plan.extra += services.fair.extra_prefetch()
             self._needs_review = True
@@ -319,6 +341,9 @@ class Pacing:
                 services.dispatcher.release(task, queue, count)
             else:
                 services.dispatcher.republish_last(task, queue, count)
+        has_more = [_search(source, search, self._look_ahead) for search in plan.searches]
+        if any(has_more):
+            self._review_at = now + INTERVAL + REVIEW_COST * len(services.ledger)
 
     def _count_unsettled(self) -> Counter[str]:
         deliveries = (request.delivery for request in self._parts.services.ledger.at(*Stage))
@@ -348,3 +373,12 @@ class Pacing:
             finished=received - len(services.ledger),
             capacity=self._capacity,
         )
+
+
+def _search(source: Source, search: Search, look_ahead: LookAhead) -> bool:
+    """Carry out a search, and return whether another one would find more."""
+    result = source.search(search)
+    if result is None:
+        return False
+    look_ahead.note_search(search.queue, result)
+    return result.has_more
