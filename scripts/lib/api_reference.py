@@ -19,8 +19,8 @@ This is the API of greenworker's own App; a Celery project keeps using Celery's.
 [Task options](task-options.md) lists the options of tasks and calls. `help()` shows more about many of these names,
 such as the errors that they raise.
 
-Import from `greenworker` itself, or from one of these modules: {modules}. All other modules are internal, and may change in
-any release.
+Import from `greenworker` itself, or from one of these modules: {modules}.
+All other modules are internal, and may change in any release.
 
 {contents}
 """

@@ -60,7 +60,6 @@ def test_green_celery_task_on_redis_passes_through_documented_files(open_scene: 
     path = modules_entered(scene, messages=8)  # after a few more, the task is examined in a child
     common = {module for module in documented("What it does") if not module.startswith("broker/amqp")}
     assert (common | documented("What it does for Celery on Redis")) - path == set(), sorted(path)
-    print(len(path))
 
 
 def test_the_modules_on_the_path_to_a_child_exist() -> None:
