@@ -153,7 +153,10 @@ def _check_replies(app: App, survey: Survey, found: Deployment, timeout: float) 
     elif survey.broker.alarms or not survey.broker.has_broadcasts:
         yield Finding(UNKNOWN, "workers", deployment.no_workers(app, survey, timeout))
     else:
-        fix = "start a worker, or raise --timeout if the workers are busy"
+        fix = (
+            "start a worker, or raise --timeout if the workers are busy. A worker that only answers "
+            "'greenworker inspect ping' is blocked by a task, which its log names"
+        )
         yield Finding(PROBLEM, "workers", deployment.no_workers(app, survey, timeout), fix)
     if others := survey.nodes.keys() - found.facts.keys():
         text = f"Not checked, because they run Celery or an older version, or are too busy: {listing(others)}"

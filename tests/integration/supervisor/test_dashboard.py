@@ -240,9 +240,8 @@ def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_p
     storm = {"name": "a.b", "state": "RETRY", "exception": "OSError", "count": 895, "streak": 895, "at": real["time"]}
     running = [{"id": str(number), "name": MARKUP, "process": "worker-7@here", "age": 5.0} for number in range(100)]
     much["queues"][9] |= {"depth": 10_000, "history": [(ago, 100 * (100 - ago)) for ago in range(0, 100, 5)]}
-    found = read(
-        Deployment, {"time": real["time"], "broker": much["broker"], "queues": much["queues"], "errors": [storm]}
-    )
+    observed = {"broker": much["broker"], "queues": much["queues"], "errors": [storm]}
+    found = read(Deployment, {"time": real["time"], "evicted_at": real["time"], **observed})
     answers = {
         "status": {**much, "findings": worst_first(much, found)},
         "fleet": {"measured_at": real["time"], "nodes": [{"name": "other@there"}], "errors": [storm]},
