@@ -19,6 +19,7 @@ from types import FunctionType
 from typing import Any, ClassVar, TextIO, cast
 
 from greenworker.green.base import Backend
+from greenworker.green.log_lock import LogLock
 from greenworker.protocol.display import bounded_repr, escape_controls, shorten
 from greenworker.protocol.tracebacks import traceback_text
 from greenworker.settings.model import LogSettings
@@ -422,11 +423,10 @@ def use_native_handler_locks(backend: Backend) -> None:
     This applies only to stream and file handlers. A network handler may switch to another green thread while it holds
     its lock, and a native lock would let that thread in.
     """
-    make_lock = backend.original("_thread", "RLock")
     for reference in tuple(getattr(logging, "_handlerList", ())):
         handler = reference()
         if isinstance(handler, logging.StreamHandler) and not isinstance(handler, LogHandler):
-            handler.lock = make_lock()
+            handler.lock = cast(Any, LogLock(backend))
 
 
 def use_color(settings: LogSettings, stream: TextIO) -> bool:
@@ -443,7 +443,7 @@ def set_up(settings: LogSettings, backend: Backend, stream: TextIO | None = None
     (``asyncio.to_thread``) log even while a task blocks the hub.
     """
     stream = stream or sys.stderr
-    make_lock = backend.original("_thread", "RLock")
+    make_lock = functools.partial(LogLock, backend)
     logging._lock = make_lock()  # type: ignore[attr-defined]  # shared by all loggers
     as_text = settings.format == "text" or (settings.format == "auto" and stream.isatty())
     journal = None

@@ -8,6 +8,7 @@ from __future__ import annotations
 import _thread
 import asyncio
 import os
+import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
@@ -23,6 +24,7 @@ from greenworker.green.hub_process import HUB_PROCESS
 
 THREADS_PER_TASK = min(32, (os.cpu_count() or 1) + 4)  # what asyncio gives to each loop
 SHARED_THREADS = 32  # while the process has fewer, a task may have more than its own
+LOCK_WAIT = 0.02  # seconds for which the hub waits for the executor's lock, before other green threads get a turn
 
 
 @dataclass(slots=True, eq=False)
@@ -56,12 +58,16 @@ class NativeExecutor:
         future: asyncio.Future[Any] = loop.create_future()
         call = partial(_work, loop, future, function)
         owner = current_run() or loop
-        with self._lock:
+        while not self._lock.acquire(timeout=LOCK_WAIT):
+            time.sleep(LOCK_WAIT)  # The lock's owner may need the hub, for a finalizer that takes a green lock.
+        try:
             queue = self._queues.get(owner) or CallQueue(owner)
             if queue.threads < THREADS_PER_TASK or self._count < SHARED_THREADS:
                 self._add_thread(queue)
             self._queues[owner] = queue
             queue.calls.append(call)
+        finally:
+            self._lock.release()
         return future
 
     def _add_thread(self, queue: CallQueue) -> None:

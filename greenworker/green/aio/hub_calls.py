@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, ClassVar, TypeVar, cast
 
 from greenworker.green.base import Backend, SlotHandle
+from greenworker.green.log_lock import WAITS_FOR_HUB
 from greenworker.green.unpatching import patch_attribute
 
 POLL_INTERVAL = 1.0  # seconds between checks that the hub is still serving calls
@@ -71,13 +72,22 @@ class HubCalls:
         self._check_open()
         self._caller.call(partial(self._runner.spawn, _ForwardedCall.serve, call, None))
         while True:
-            while not call.done.acquire(timeout=POLL_INTERVAL):
-                self._check_open()
+            self._wait_for(call)
             callback, call.callback = call.callback, None
             if callback is None:
                 return cast(Returned, call.outcome())
             callback.run()
             self.call(callback.done.release)
+
+    def _wait_for(self, call: _ForwardedCall) -> None:
+        thread = self._thread_ident()
+        WAITS_FOR_HUB[thread] = self._hub_thread
+        try:
+            while not call.done.acquire(timeout=POLL_INTERVAL):
+                WAITS_FOR_HUB[thread] = self._hub_thread  # A finalizer's own call may have removed it.
+                self._check_open()
+        finally:
+            WAITS_FOR_HUB.pop(thread, None)
 
     def proxy(self, get: Callable[[], Returned]) -> Returned:
         """Return the result of ``get()``. Native threads get a proxy whose methods are called in the hub."""

@@ -187,3 +187,12 @@ def test_json_carries_extra_fields_beside_its_own() -> None:
 @green_pools
 def test_a_native_thread_logs_while_the_hub_is_blocked(pool: str) -> None:
     assert "from a native thread" in run_patched(pool, load_program("worker_logs/native_thread"))
+
+
+@pytest.mark.full
+@green_pools
+def test_a_task_logs_while_a_native_thread_waits_for_the_hub_inside_the_handler(pool: str) -> None:
+    output = run_patched(pool, load_program("worker_logs/thread_needs_hub"))
+    assert "from the task of shop" in output
+    assert "from the task of library" in output
+    assert output.count("from a native thread") == 3  # The library's record reaches both handlers.
