@@ -77,8 +77,8 @@ ROWS = (
         module="anyio._backends._asyncio",
         kind=Kind.GREEN,
         installer="anyio:install",
-        change="Each task has its own 40 threads for `anyio.to_thread`.",
-        reason="anyio has 40 threads for each event loop, however many tasks share it.",
+        change="Each task has its own 40 threads for `anyio.to_thread`, and each thread its own locals.",
+        reason="anyio has 40 threads for each event loop, however many tasks share it, and eventlet imports it early.",
         loss="Tasks that share an event loop run only 40 such calls at once: raise the limiter's total_tokens",
         code="integrations/anyio.py",
         tested=Versions("anyio", "4.0", "4.16"),
@@ -87,6 +87,7 @@ ROWS = (
             "anyio._backends._asyncio": "CapacityLimiter",
             "anyio._backends._asyncio:AsyncIOBackend": "current_default_thread_limiter",
         },
+        optional_names={"anyio._backends._asyncio": "threadlocals"},
     ),
     Row(
         name="channels_redis",

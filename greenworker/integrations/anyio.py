@@ -6,6 +6,8 @@ anyio allows 40 threads for each loop. Under Celery, that is 40 for each running
 from __future__ import annotations
 
 import asyncio
+import sys
+import threading
 from functools import partial
 from typing import Any
 
@@ -19,6 +21,7 @@ def install(threads: object) -> None:
 
     from greenworker.green.aio.runners import SharedLoop
 
+    _make_locals_green()
     backend: Any = AsyncIOBackend
     limiter_of_loop = backend.current_default_thread_limiter
     limiters: dict[tuple[CurrentRun, SharedLoop], Any] = {}
@@ -34,3 +37,14 @@ def install(threads: object) -> None:
         return limiters[run, loop]
 
     backend.current_default_thread_limiter = staticmethod(current_default_thread_limiter)
+
+
+def _make_locals_green() -> None:
+    """Replace anyio's native thread-local. eventlet imports anyio through dnspython, before it patches threading."""
+    native = getattr(sys.modules["anyio._backends._asyncio"], "threadlocals", None)
+    if native is None or isinstance(native, threading.local):
+        return
+    green = threading.local()
+    for name, module in list(sys.modules.items()):
+        if name.startswith("anyio.") and vars(module).get("threadlocals") is native:
+            vars(module)["threadlocals"] = green

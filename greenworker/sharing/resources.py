@@ -87,8 +87,11 @@ def has_asyncio_connection(holders: Iterable[Holder]) -> bool:
         if was_freed:
             continue
         _, values = holder.reader.read(target)
-        if any(issubclass(type(value), connection_classes) for value in values):
-            return True
+        for value in values:
+            # A tuple, like the one from ``open_connection``, is not a holder itself.
+            items = tuple.__iter__(value) if issubclass(type(value), tuple) else (value,)
+            if any(issubclass(type(item), connection_classes) for item in items):
+                return True
     return False
 
 

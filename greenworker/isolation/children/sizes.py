@@ -69,7 +69,8 @@ class ChildSizes:
         if not self._has_logged:
             self._has_logged = True
             logger.info(
-                "A child that runs %s holds %s, so up to %d run at once, as in prefork. Set --children for more",
+                "A child that runs %s holds %s, so up to %d such children run at once, as in prefork. "
+                "Set --children for more",
                 name,
                 holding,
                 self._processes,

@@ -136,7 +136,7 @@ class Placement(Middleware):
         if child is None:
             if profile in self.head_starts.cold:
                 self.head_starts.on_end(profile, seconds, has_succeeded=_has_succeeded(request, outcome, symptom))
-            self._after_green_run(request, profile, now)
+            self._after_green_run(request, profile, outcome, now)
         elif isinstance(child, ChildProcess):
             self._after_child_run(child, profile, has_succeeded=_has_succeeded(request, outcome, symptom))
         if self.table.unannounced:
@@ -159,13 +159,15 @@ class Placement(Middleware):
         if proposal is not None:
             self.table.propose(profile, *proposal)
 
-    def _after_green_run(self, request: Request, profile: Profile, now: float) -> None:
+    def _after_green_run(self, request: Request, profile: Profile, outcome: Outcome, now: float) -> None:
         seconds = now - request.started_at
         if (blocks := profile.blocks) is not None:
             blocks.add_run(max(0.0, seconds - self.block_timer.blocked_since(request.started_at)))
             if blocks.are_over:
                 profile.blocks = None
         if self.saturation is not None and profile.name in self.saturation.sampled:
+            if isinstance(outcome, Failed | Retried):  # A refused run computes as much as any other, but hardly waits.
+                return
             for name in self.saturation.add_run(profile.name, seconds, now):
                 self.table.propose(self._profiles[name], Cause.SATURATES)
 

@@ -65,6 +65,11 @@ def test_ordered_ids_and_the_shared_loop_are_harmless_but_their_lookalikes_are_n
     assert "green runs would get each other's" in in_library.cure
 
 
+@pytest.mark.full
+def test_a_reader_and_writer_in_a_global_are_a_single_connection(tmp_path: Path) -> None:
+    assert list(check_tasks(tmp_path, "stream_pair")) == ["ask"]
+
+
 @pytest.mark.packages
 @pytest.mark.parametrize("module", ["ordered_ids", "tenants"])
 def test_libraries_that_rewrite_their_globals_in_each_run(tmp_path: Path, module: str) -> None:

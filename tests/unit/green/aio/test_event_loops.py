@@ -93,6 +93,12 @@ def test_each_task_has_its_own_limit_for_anyio(pool: str) -> None:
     run_patched(pool, load_program("event_loops/with_anyio"))
 
 
+@pytest.mark.full
+@green_pools
+def test_anyio_threads_have_their_own_locals(pool: str) -> None:
+    run_patched(pool, load_program("event_loops/anyio_imported_early"))
+
+
 @green_pools
 def test_polling_without_a_wait_does_not_switch_away_from_a_coroutine(pool: str) -> None:
     run_patched(pool, load_program("event_loops/zero_timeouts"))
