@@ -53,7 +53,7 @@ class Workload:
 
 
 WORKLOADS = (
-    Workload("an empty task", "empty", recorded=236, backlog=1_000, processors=2),
+    Workload("an empty task", "empty", recorded=248, backlog=1_000, processors=2),
     # With a second processor, the worker could spread webhooks to children, since counting slows them down.
     # They end one by one, so the consumer wakes once or twice for each, depending on the load.
     Workload("a Django webhook", "deliver", recorded=2_240, backlog=150, processors=1, only_in_task=True),

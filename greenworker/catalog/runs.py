@@ -94,10 +94,10 @@ ROWS = (
         reason="A native thread cannot take a green lock while a task blocks the hub.",
         upstream=("https://github.com/eventlet/eventlet/issues/432",),
         loss="Native threads cannot log while a task blocks the event loop",
-        code="service/logs.py",
-        patches={"logging": "lastResort"},
+        code="service/logs.py green/log_lock.py",
+        patches={"logging": "lastResort _lock"},
         optional_names={"logging": "_handlerList"},
-        unchecked_names={"logging": "_lock"},
+        unchecked_names={"logging": "_lock", "logging:Handler": "_at_fork_reinit"},
     ),
     Row(
         name="start_context",
