@@ -10,8 +10,8 @@ A backlog belongs on the broker, where other workers can take it and autoscalers
   kept.
 * RabbitMQ and kombu's transports cannot search. If tasks there wait for results and none finishes, their subtasks may
   be behind the backlog, so the worker takes it.
-* As in Celery, a rate limit never holds up other tasks. Unless a search shows that there are none, the worker takes the
-  backlog, and parks what is too much (scheduling/dispatch).
+* A rate limit never holds up other tasks. If no search can reach the end of the queue, the worker takes the backlog,
+  and parks what is too much (scheduling/dispatch).
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ class LookAhead:
         for row in backlogs:
             by_queue[row.queue].append(row)
         self._too_long &= {row.queue for row in backlogs if row.waiting}
-        held = {queue: [row for row in rows if self._is_held(row, len(rows))] for queue, rows in by_queue.items()}
+        held = {queue: [row for row in rows if self._is_held(row)] for queue, rows in by_queue.items()}
         self._queues = {queue: self._queues.get(queue) or HeldQueue(now, now) for queue in held if held[queue]}
         plan = Plan()
         unsettled = functools.cache(count_unsettled)
@@ -167,13 +167,12 @@ class LookAhead:
         if result.is_partial:
             self._too_long.add(queue)
 
-    def _is_held(self, row: Backlog, task_names: int) -> bool:
-        """``task_names`` is how many of them the row's queue has carried."""
+    def _is_held(self, row: Backlog) -> bool:
         if not row.waiting:
             return False
         if row.held_by is RATE:
             can_search = self._returning is Returning.RELEASE and not self._is_strict
-            return can_search and task_names == 1 and row.queue not in self._too_long
+            return can_search and row.queue not in self._too_long
         if row.held_by is None or row.held_by is SLOT:
             return not self._is_fixed and (row.held_by is SLOT or row.waited >= HELD_AFTER)
         return True

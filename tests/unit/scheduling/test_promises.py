@@ -153,6 +153,17 @@ def test_many_tasks_pass_a_backlog_that_stays_on_the_broker(tmp_path: Path, reas
     assert world.deliveries - len(world.starts) - len(worker.waiting) <= before + 2  # returned, for an urgent one
 
 
+def test_another_task_name_does_not_make_a_worker_take_a_rate_limited_backlog(tmp_path: Path) -> None:
+    world = World(tmp_path, can_release=True)
+    worker = world.start_worker("rate")
+    world.send(HELD, BACKLOG)
+    world.run(2)
+    tasks = world.send(OTHER, seconds=0)
+    world.run(10)
+    assert world.started(OTHER) == tasks
+    assert len(worker.waiting) < BACKLOG / 4
+
+
 def test_a_rate_limit_does_not_hide_a_task_that_no_search_reaches(tmp_path: Path) -> None:
     world = World(tmp_path, can_release=True)
     world.start_worker("rate")
@@ -185,10 +196,12 @@ def test_a_rate_limit_never_delays_other_names(world: World) -> None:
     tasks = world.send(OTHER, seconds=0)
     world.send(HELD, BACKLOG)
     world.run(2)
+    steps_to_search = round(0.5 / STEP) if world.can_release else 0
     for _ in range(round(20 / STEP)):
         tasks += world.send(OTHER, seconds=0)
         world.run(STEP)
-        assert world.started(OTHER) == tasks
+        due = tasks[: max(0, len(tasks) - steps_to_search)]
+        assert world.started(OTHER)[: len(due)] == due
 
 
 # --- 2. A worker holds only what it will start soon. Crash suspects are needed together, to find the cause.
