@@ -351,11 +351,13 @@ def active_queues(node: Node) -> Any:
 def queue_overview(node: Node) -> Any:
     """Report the app's queues, and the tasks that wait here for their ETA or rate limit, for app/remote/survey."""
     delayed = Counter(request.delivery.queue for request in node.ledger.at(Stage.DEFERRED))
+    rate_limited: Counter[str] = Counter()
     for (_, queue), count in node.scheduler.rate_backlogs().items():
-        delayed[queue] += count
+        rate_limited[queue] += count
     return {
         "known_queues": node.app.known_queues(),
-        "delayed": dict(delayed),
+        "delayed": dict(delayed + rate_limited),
+        "rate_limited": dict(rate_limited),
         "prefetched": dict(node.dispatcher.prefetched()),
         "demand": dict(node.dispatcher.demand()),
         "key_rates": node.key_counts.rates,

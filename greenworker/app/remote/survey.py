@@ -66,6 +66,7 @@ class NodeReport:
     max_running: Mapping[str, int] = field(default_factory=dict)
     key_rates: Mapping[str, tuple[float, bool]] = field(default_factory=dict)
     prefetched: Mapping[str, int] = field(default_factory=dict)  # by queue; they are due, but have not started
+    rate_limited: Mapping[str, int] = field(default_factory=dict)  # those that are both prefetched and delayed
 
 
 @record
@@ -73,7 +74,8 @@ class QueueReport:
     """A queue. See QueueCounts; here ``delayed`` includes the tasks in side queues and in its ``nodes``.
 
     ``demand`` counts its waiting, prefetched, running and due tasks, without those that more workers would not help.
-    ``demand_on_broker`` is the part of it that no worker holds. ``prefetched`` leaves out Celery's nodes.
+    ``demand_on_broker`` is the part of it that no worker holds. ``prefetched`` leaves out Celery's nodes,
+    and the tasks that are ``delayed`` by a rate limit.
     """
 
     name: str
@@ -294,7 +296,7 @@ def _queue_report(
         0 if name.endswith(SUFFIX) else counts.queues[dead_name(name)].depth or 0,
         bool(having) and not consuming,
         having,
-        prefetched=sum(node.prefetched.get(name, 0) for node in nodes.values()),
+        prefetched=sum(node.prefetched.get(name, 0) - node.rate_limited.get(name, 0) for node in nodes.values()),
     )
 
 
@@ -355,4 +357,5 @@ def _node_report(stats: Mapping[str, Any], overview: Mapping[str, Any], active_q
         overview.get("max_running", {}),
         overview.get("key_rates", {}),
         overview.get("prefetched", {}),
+        overview.get("rate_limited", {}),
     )

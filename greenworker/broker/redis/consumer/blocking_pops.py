@@ -35,6 +35,7 @@ logger = logging.getLogger(__name__)
 
 POP_TIMEOUT = 1  # seconds; a pop cannot be cancelled, so a shutdown may wait this long
 CHECK_DELAY = 0.05  # seconds for a worker of Celery's that has got a message to block again
+LISTEN_INTERVAL = 10.0  # seconds between checks for a rival by a consumer that is not first in line
 RETRY_DELAY = 60.0  # seconds after a failure
 # Consumers stop blocking GAP seconds before each multiple of PERIOD. Otherwise they would take each other for Celery's.
 PERIOD = 600.0  # seconds
@@ -66,8 +67,9 @@ class BlockingPops:
         self._connection = connection
         self._session = session
         self._vanished: set[str] = set()  # the queues that have lost a message since the last check for a rival
-        self._check_at = math.inf  # monotonic, like the next
+        self._check_at = math.inf  # monotonic, like the next two
         self._retry_at = 0.0
+        self._listen_at = 0.0
         self._has_logged = False
 
     @property
@@ -81,6 +83,15 @@ class BlockingPops:
             self._vanished.update(queue for queue in queues if queue not in self._until)
         if self._vanished:
             self._check_at = min(self._check_at, time.monotonic() + CHECK_DELAY)
+
+    def on_changed(self, queues: Collection[str]) -> None:
+        """Note a change of queues whose messages another consumer is to fetch, as the first in line.
+
+        That one may be dead, frozen or of an older release. And each consumer needs a turn of its own.
+        """
+        if queues and time.monotonic() >= self._listen_at:
+            self._listen_at = time.monotonic() + LISTEN_INTERVAL
+            self.on_vanished(queues)
 
     @property
     def due_in(self) -> float:
@@ -160,7 +171,8 @@ class BlockingPops:
             self._connection.call(*calls)
 
     def close(self) -> None:
-        """Drop the connections, and the replies that have not been read."""
+        """Drop the connections, and the replies that have not been read. Earlier failures no longer count."""
+        self._retry_at = self._listen_at = 0.0
         self.pending.clear()
         for queue in list(self._connections):
             self._disconnect(queue)

@@ -343,11 +343,15 @@ class RedisSource(Source):
         return False
 
     def _notice(self, wakeups: Sequence[bytes]) -> None:
+        changed = []
+        if wakeups and self._for_celery:
+            prefix = self._session.layout.prefix
+            changed = [name for name in self._prefetcher.names if (prefix + name).encode() in wakeups]
         if self._line.notice(wakeups):
             self._prefetcher.more = True
-            if self._for_celery:
-                prefix = self._session.layout.prefix
-                self._announced = [name for name in self._prefetcher.names if (prefix + name).encode() in wakeups]
+            self._announced = changed
+        elif changed:
+            self._pops.on_changed(changed)
         if self._pops.pending:
             self._collect_pops(wakeups)
 

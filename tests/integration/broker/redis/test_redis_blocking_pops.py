@@ -87,6 +87,14 @@ def test_a_source_gets_a_third_beside_a_blocked_client(url: str, prefix: str) ->
         assert client(url).hlen(prefix + UNACKED) == consumer.source.unsettled == len(consumer.got)
 
 
+def test_a_source_gets_a_third_although_the_first_in_line_is_frozen(url: str) -> None:
+    with consuming(url, for_celery=True) as frozen:
+        frozen.pump_for(0.1)
+        with consuming(url, for_celery=True) as consumer, rival(url) as theirs:
+            send_one_by_one(url, consumer, theirs, 24)
+            assert min(len(consumer.got), len(theirs)) >= 8
+
+
 def test_sources_do_not_block_because_of_each_other(url: str) -> None:
     with consuming(url, for_celery=True) as first, consuming(url, for_celery=True) as second:
         first.pump_for(0.1)
