@@ -106,6 +106,12 @@ ROWS = (
     ),
     Row(
         Scope.SCRATCH,
+        r"playhouse\.PooledDatabase$",
+        "peewee's pool lends each of its connections to only one run.",
+        key="_connections|_in_use|_heap_counter",
+    ),
+    Row(
+        Scope.SCRATCH,
         r"twilio\.HttpClient$",
         "It keeps the last request and response for tests, and returns the response without a wait.",
         key="_test_only_last_(request|response)",

@@ -14,6 +14,7 @@ for later runs, and must not hold any of the project's data.
 
 from __future__ import annotations
 
+import linecache
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -37,6 +38,7 @@ from greenworker.sharing.hazards import (
     SAME_CONNECTION,
     Hazard,
     locate,
+    locate_definition,
     locate_frame,
 )
 from greenworker.sharing.history import TaskHistory
@@ -44,7 +46,7 @@ from greenworker.sharing.judgement import judge
 from greenworker.sharing.returned_connections import SQLALCHEMY_METHODS, ReturnedConnections
 from greenworker.sharing.rules import Rules
 from greenworker.sharing.snapshot import Snapshot
-from greenworker.sharing.source import is_at_accepted_line, module_of, package_of
+from greenworker.sharing.source import ACCEPTING_COMMENT, is_at_accepted_line, module_of, package_of
 from greenworker.sharing.variables import read_variable
 from greenworker.sharing.writers import process_wide_calls
 
@@ -162,7 +164,8 @@ class Comparison:
         elif route is not None and self._needs_exclusive_use(target, name):
             # A logging handler protects its stream with a lock of its own.
             is_in_handler = any("logging.Handler" in step.owner_classes for step in route.steps())
-            if not is_in_handler:
+            is_lent = any("playhouse.PooledDatabase" in step.owner_classes for step in route.steps())
+            if not is_in_handler and not is_lent:
                 self._note_use(frame, CONNECTION, self._history.expression(route))
         elif name in ("close", "__exit__") and resources.is_file(target):
             # A profile function sees neither the arguments nor the result of ``open``, so we look when a file closes.
@@ -220,6 +223,12 @@ class Comparison:
         root = first.route.root_name()
         if not hazard.path and self._is_library(root):
             hazard = hazard._replace(module=root)
+        elif not hazard.path and (function := self._snapshot.function_with_default(first.route)):
+            # No statement names a default argument's value. Without a function, any new code would end the bar.
+            line = locate_definition(function)
+            if ACCEPTING_COMMENT.search(linecache.getline(line.path, line.line)):
+                return None
+            hazard = Hazard.at(line, hazard.task, hazard.kind, hazard.expression)
         return Suspicion(hazard, is_confirmed=is_repeated)
 
     def _is_library(self, module: str) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import lru_cache
-from types import CodeType, FrameType
+from types import CodeType, FrameType, FunctionType
 from typing import NamedTuple
 
 from greenworker.sharing.source import find_functions, find_module, module_of, source_of
@@ -178,6 +178,13 @@ def locate(code: CodeType, module: str, line: int) -> SourceLine:
     if source is None:
         return SourceLine(code.co_filename, line, module, code.co_name, function_line=0, checksum=0)
     return SourceLine(code.co_filename, line, module, code.co_name, source.line, source.checksum)
+
+
+def locate_definition(function: FunctionType) -> SourceLine:
+    """Describe the line of a function's ``def``."""
+    code = function.__code__
+    first = locate(code, function.__globals__.get("__name__", ""), code.co_firstlineno)  # which may be a decorator's
+    return first._replace(line=first.function_line or first.line)
 
 
 def locate_frame(frame: FrameType) -> SourceLine:

@@ -15,7 +15,10 @@ from greenworker.sharing.source import ProjectCode, module_of, package_of
 
 SERVER_CONNECTION = re.compile(r"(psycopg2?|MySQLdb|pymysql|mysql|pg8000)\.\w*connection", re.IGNORECASE)
 LIMITED_BY_WORKER = frozenset({"django", "sqlalchemy", "greenworker"})  # these packages make the call for the project
-POOL_MODULES = ("psycopg_pool", "psycopg2.pool", "playhouse.pool", "dbutils.pooled_db", "mysql.connector.pooling")
+WAITING_POOLS = ("psycopg_pool",)
+# By default, these raise an error when they are empty, or have no limit. MySQL's own pool raises too, but its module
+# also makes the connections without a pool.
+FAILING_POOLS = ("psycopg2.pool", "playhouse.pool", "dbutils.pooled_db")
 
 
 def is_direct_connection(target: Any, frame: FrameType | None, project: ProjectCode) -> bool:
@@ -32,5 +35,10 @@ def is_direct_connection(target: Any, frame: FrameType | None, project: ProjectC
 
 
 def has_pool(modules: Iterable[str]) -> bool:
-    """Return whether runs that have entered these modules borrow their connections."""
-    return any(module.startswith(POOL_MODULES) for module in modules)
+    """Return whether runs that have entered these modules borrow their connections, and wait for a free one."""
+    return any(module.startswith(WAITING_POOLS) for module in modules)
+
+
+def has_failing_pool(modules: Iterable[str]) -> bool:
+    """Return whether runs that have entered these modules may fail if there are more of them than connections."""
+    return any(module.startswith(FAILING_POOLS) for module in modules)

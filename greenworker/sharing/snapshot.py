@@ -100,6 +100,14 @@ class Snapshot:
             return None
         return visited.route
 
+    def function_with_default(self, place: Route) -> types.FunctionType | None:
+        """Return the function that has a place in one of its default arguments, if any."""
+        owners = {id(step.parent) for step in place.steps() if step.key in ("defaults", "kwdefaults")}
+        for holder in reversed(self.holders):
+            if id(holder.route) in owners and type(function := holder.get_object()) is types.FunctionType:
+                return function
+        return None
+
     def _entries_to_follow(self, contents: Contents, form: str, is_project_module: bool) -> Iterator[tuple[Any, Any]]:
         """Yield the keys and values at which the walk goes on.
 

@@ -28,10 +28,11 @@ from greenworker.green.direct_use import watch_direct_use
 from greenworker.integrations.django.release import uses_django
 from greenworker.isolation.children.allowance import ChildAllowance
 from greenworker.isolation.children.fork_server import ForkServer
+from greenworker.isolation.placement.choices import globals_versions
 from greenworker.isolation.placement.decisions import Setup
 from greenworker.isolation.placement.footprints import RunningCode
 from greenworker.isolation.placement.modes import first_verdict, has_own_isolation, isolation_modes
-from greenworker.isolation.placement.task_code import CallGraph, code_version, globals_versions, task_version
+from greenworker.isolation.placement.task_code import CallGraph, code_version, task_version
 from greenworker.isolation.placement.verdict_file import VerdictFile, from_rows
 from greenworker.isolation.placement.verdicts import Cause, Verdict
 from greenworker.pool.base import Pool

@@ -572,6 +572,12 @@ class DatabasePool:
             time.sleep(RETRY_DELAY)
         return True
 
+    def is_backing_off(self, alias: str) -> bool:
+        """Return whether the limit of a database is lowered because its server has just refused a connection."""
+        database = self._databases.get(alias)
+        backoffs = () if database is None else tuple(database.backoffs.values())
+        return any(time.monotonic() < backoff.until for backoff in backoffs)
+
     def _may_free_a_connection(self, server: Hashable, database: Database, now: float, has_children: bool) -> bool:
         """Return whether this worker takes up room on a full server, so that waiting can help. Call with the lock."""
         if self._lent_sessions(server):

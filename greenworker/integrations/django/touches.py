@@ -114,7 +114,7 @@ class TouchLog:
                 alias,
                 toucher,
                 self._pool.limit,
-                advice_for(toucher),
+                advice_for(toucher, is_server_full=self._pool.is_backing_off(alias)),
             )
 
     def touchers(self) -> dict[str, str]:
@@ -136,9 +136,12 @@ class TouchLog:
         return {alias: toucher for alias, toucher in touchers.items() if toucher != SHARING_IS_OFF}
 
 
-def advice_for(toucher: str) -> str:
+def advice_for(toucher: str, *, is_server_full: bool = False) -> str:
     """Return what lets more tasks use a database whose sessions ``toucher`` touches."""
-    advice = "raise [worker] database_connections"
+    if is_server_full:
+        advice = "make room on the server, which refuses connections"
+    else:
+        advice = "raise [worker] database_connections if the server has room"
     # ``toucher`` is a phrase for the log. If it mentions one of these, sharing ``always`` would not help.
     never_shared_causes = (*TENANT_BACKENDS, *ALWAYS_TOUCHING_SQL, "the driver's connection")
     if any(cause in toucher for cause in never_shared_causes):

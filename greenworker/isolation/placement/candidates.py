@@ -18,8 +18,9 @@ from greenworker.isolation.placement.footprints import combine
 from greenworker.isolation.placement.profiles import BRIEF_RUN, EXAMINED_RUNS, LONG_EXAMINATION, Profile
 from greenworker.isolation.placement.saturation import MIN_CORES
 from greenworker.isolation.placement.table import VerdictTable
-from greenworker.isolation.placement.verdicts import EDITED, OWN_CONNECTIONS, Cause, Place
+from greenworker.isolation.placement.verdicts import EDITED, FAILING_POOL, OWN_CONNECTIONS, Cause, Place
 from greenworker.sharing.hazards import Hazard
+from greenworker.sharing.own_connections import has_failing_pool
 
 # A run "mostly waits" if it computes for less than a share of its time. The share is the one at which the children
 # together could use little more than one core, within these bounds.
@@ -44,6 +45,7 @@ class Candidates:
         self._is_patched = is_patched
         self._max_load = min(MAX_LOAD, max(MIN_LOAD, MIN_CORES / children))
         self._version = table.project.code.version
+        self._started_at = time.time()
         self._begun: set[Profile] = set()  # the names whose examination may be unfinished
 
     # --- which runs are examined, and where. None of this logs, locks or waits --------------------------------------
@@ -166,8 +168,12 @@ class Candidates:
             return f"{verdict.reason}: {progress}"
         if verdict.cause is Cause.BEGINS_GREEN and self._must_be_examined(profile):
             return f"{verdict.reason}, and the examination for shared state has only seen {progress}"
+        is_remembered = verdict.since < self._started_at
+        is_unconfirmed = self._must_be_examined(profile) and not self._has_passed(profile)
+        if verdict.cause is Cause.EXAMINED and is_remembered and is_unconfirmed:
+            return f"{verdict.reason} before this worker started, and the new examination has only seen {progress}"
         if verdict.cause is not Cause.NEW:
-            return verdict.reason
+            return verdict.reason + verdict.how_bar_ends if is_remembered else verdict.reason
         if not profile.has_been_busy:
             return "it has been rare so far, and only busy tasks move to green threads"
         if self.needs_examination(profile):
@@ -198,7 +204,10 @@ class Candidates:
         for module, library in UNPATCHED_ONLY.items():
             if self._is_patched and module in examined.modules:
                 self._table.propose(profile, Cause.NEEDS_PROCESS, f"it uses {library}")
-        if examined.has_own_connection and self._table.may_fill_database(profile):
+        if has_failing_pool(examined.modules):  # -c is no cure: in prefork, each of those processes has its own pool
+            if not profile.is_declared_safe:
+                self._table.propose(profile, Cause.NEEDS_PROCESS, FAILING_POOL)
+        elif examined.has_own_connection and self._table.may_fill_database(profile):
             self._table.propose(profile, Cause.NEEDS_PROCESS, OWN_CONNECTIONS)
         for value in self.withheld:
             if examined.read_names.issuperset(_names_for(value)):

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from greenworker.base.units import DAY, HOUR
 from greenworker.isolation.placement.verdicts import (
+    FAILING_POOL,
     FIXED,
     LEARNED,
     MAX_RETURNS,
@@ -187,8 +188,8 @@ def _bar_in_this_code(saved: Saved, now: float) -> Verdict:
         has_ended = saved.is_finding_gone
     elif saved.is_same_project:
         has_ended = False
-    elif bar.hazard is not None or bar.detail == OWN_CONNECTIONS:  # an examination has found it, and would again
-        has_ended = True
+    elif bar.hazard is not None or bar.detail in (OWN_CONNECTIONS, FAILING_POOL):
+        has_ended = True  # an examination has found it, and would again
     else:
         has_ended = now > bar.since + RETRIAL_INTERVAL
     return Verdict(Cause.REOPENED, footprint=bar.footprint) if has_ended else bar

@@ -13,8 +13,9 @@ Rules:
   If runs are short, it waits for that, which is cheap and needs no estimate.
 * For long runs, it only covers the set-up that the children have shown. The others then reach the same line that much
   later, wherever in the task it is.
-* The first runs of different names take turns too, because they may fill the same global. Not those of names that the
-  user has declared thread-safe.
+* The first runs of different names take turns too, because they may fill the same global.
+* A name that the user has declared thread-safe takes no such turns, and has the head start of a name that has never
+  run. So what the worker has learned does not make a restart slower than the first start.
 """
 
 from __future__ import annotations
@@ -67,6 +68,9 @@ class HeadStarts:
         if profile in self._deadlines:
             self.cold.discard(profile)
             return
+        if profile.is_declared_safe:
+            self._deadlines[profile] = now + USUAL_HEAD_START
+            return
         own = max(USUAL_HEAD_START, _needed_by(profile))
         gap = max(MIN_GAP, _needed_by(profile), self._hidden_set_up())
         usual_run = _usual_run(profile) or math.inf
@@ -75,9 +79,8 @@ class HeadStarts:
         if usual_run < BRIEF_RUN:
             gap = own
         self._deadlines[profile] = now + own
-        if not profile.is_declared_safe:
-            self._latest = profile, task_id
-            self._others_wait_until = now + gap
+        self._latest = profile, task_id
+        self._others_wait_until = now + gap
 
     def on_end(self, profile: Profile, seconds: float, *, has_succeeded: bool) -> None:
         """Note the end of a green run of a ``cold`` name, which has taken ``seconds``."""
@@ -101,7 +104,9 @@ class HeadStarts:
 
 
 def _usual_run(profile: Profile) -> float:
-    """Return the seconds of a typical run, or 0 if they are not known."""
+    """Return the seconds of a typical run, or 0 if they are not known or do not count."""
+    if profile.is_declared_safe:
+        return 0.0
     return profile.verdict.cpu + profile.verdict.waited
 
 

@@ -11,13 +11,14 @@ from dataclasses import field
 from typing import Any
 
 from greenworker.base.records import record
+from greenworker.isolation.placement.choices import describe_change
 from greenworker.isolation.placement.decisions import Recall, Saved, Setup, decide
 from greenworker.isolation.placement.footprints import NO_RECORD, WHOLE_PROJECT, RunningCode, combine
 from greenworker.isolation.placement.profiles import Profile
 from greenworker.isolation.placement.refreshes import Refresh
 from greenworker.isolation.placement.verdict_file import Histories, VerdictFile, from_rows, to_rows
 from greenworker.isolation.placement.verdict_history import merge
-from greenworker.isolation.placement.verdicts import LEARNED, OWN_CONNECTIONS, Cause, Place, Verdict
+from greenworker.isolation.placement.verdicts import FAILING_POOL, LEARNED, OWN_CONNECTIONS, Cause, Place, Verdict
 from greenworker.sharing.hazards import Hazard, Hazards
 
 logger = logging.getLogger("greenworker.isolation.table")  # the released name
@@ -208,6 +209,8 @@ class VerdictTable:
     def _is_overruled(self, profile: Profile, verdict: Verdict) -> bool:
         if verdict.detail == OWN_CONNECTIONS:
             return not self.may_fill_database(profile)
+        if verdict.detail == FAILING_POOL:
+            return profile.is_declared_safe
         return verdict.hazard is not None and not self.counts(verdict.hazard)
 
     def _compare(self, name: str, verdict: Verdict) -> Saved:
@@ -229,8 +232,7 @@ class VerdictTable:
         return saved._replace(verdict=saved.verdict._replace(hazard=hazard, detail=hazard.evidence))
 
     def _changed_global(self, name: str, verdict: Verdict) -> str:
-        versions = {verdict.globals_version, self.project.globals_versions.get(name, "")}
-        return "a setting or a global that it uses" if len(versions - {""}) > 1 else ""
+        return describe_change(verdict.globals_version, self.project.globals_versions.get(name, ""))
 
     def sync(self, *, only_if_changed: bool = False) -> None:
         """Adopt what other processes have saved in the file, and save what this one has learned or been told."""
@@ -256,4 +258,4 @@ def _log(name: str, old: Verdict, new: Verdict, note: str) -> None:
         change = "stays green" if was_green else "goes green"
     else:
         change = "moves to child processes" if was_green else "stays in child processes"
-    logger.info("Task %s %s: %s%s", name, change, new.reason, f" ({note})" if note else "")
+    logger.info("Task %s %s: %s%s", name, change, new.reason, f" ({note}){new.how_bar_ends}" if note else "")

@@ -9,13 +9,11 @@ from __future__ import annotations
 
 import functools
 import inspect
-import os
-import re
 import sys
 import types
 import zlib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
@@ -23,7 +21,6 @@ from typing import Any
 
 from greenworker.green.patching import GREEN_POOLS
 from greenworker.green.unpatching import is_patched_by_project
-from greenworker.sharing.objects import read_attribute
 from greenworker.sharing.source import ProjectCode
 
 GEVENT_NAMES = frozenset({"spawn", "spawn_n", "Timeout", "with_timeout", "Pool", "Group", "GreenPool"})
@@ -41,22 +38,21 @@ LIBRARIES = {
     "pebble": ("ProcessPool",),
 }
 _STARTERS = frozenset(name for names in LIBRARIES.values() for name in names)
-_WORD = re.compile(r"[01]|[A-Za-z_]+|\w+(\.\w+)*\.[A-Z]\w*")  # such as "1", "legacy" or "shop.v2.Client"
 
 
 def process_use(task: Any) -> str:
     """Return what the task starts processes with, such as "multiprocessing.Pool", or ""."""
-    for function in _own_functions(task):
+    for function in own_functions(task):
         names = names_in(function.__code__)
         values = [function.__globals__[name] for name in names if name in function.__globals__]
-        if found := _find_use(names - (_STARTERS & function.__globals__.keys()), values + _enclosed(function)):
+        if found := _find_use(names - (_STARTERS & function.__globals__.keys()), values + enclosed(function)):
             return found
     return ""
 
 
 def gevent_use(task: Any) -> bool:
     """Return whether the task names greenlets or timeouts of gevent or eventlet, and children would not be patched."""
-    for function in () if is_patched_by_project() else _own_functions(task):
+    for function in () if is_patched_by_project() else own_functions(task):
         names = names_in(function.__code__)
         if names & GEVENT_NAMES:
             values = [function.__globals__.get(name) for name in names & GEVENT_NAMES]
@@ -83,47 +79,8 @@ def code_version(project: ProjectCode) -> str:
 
 def task_version(task: Any) -> str:
     """Return a checksum of the instructions and names in a task's own code."""
-    parts = [(each.__code__.co_code, each.__code__.co_names) for each in _own_functions(task)]
+    parts = [(each.__code__.co_code, each.__code__.co_names) for each in own_functions(task)]
     return f"{zlib.crc32(ascii(sorted(parts)).encode()):08x}"
-
-
-def globals_versions(tasks: Mapping[str, Any], project: ProjectCode) -> dict[str, str]:
-    """Return a checksum of what the settings have chosen for the globals that each task names. Call before any run.
-
-    It covers classes, the project's functions, booleans and words, also in ``settings.NAME`` and in the environment.
-    Other values, such as a container's name, may differ at each start.
-    """
-    environ = dict(os.environ)
-
-    @functools.cache
-    def choices_in(function: FunctionType) -> list[str]:
-        code = function.__code__
-        values = named_globals(function)
-        values += [read_attribute(holder, name) for name in names_in(code) if name.isupper() for holder in values]
-        choices = {_describe_choice(value, project) for value in values}
-        variables = [each for each in code.co_consts if type(each) is str and each.isupper() and each in environ]
-        choices.update(f"{name}={_describe_choice(environ[name], project)}" for name in variables)
-        return sorted(choices - {""})
-
-    versions = {}
-    for name, functions in reachable_functions(tasks, project).items():
-        choices = sorted((each.__qualname__, choices_in(each)) for each in functions if choices_in(each))
-        versions[name] = f"{zlib.crc32(ascii(choices).encode()):08x}"
-    return versions
-
-
-def _describe_choice(value: Any, project: ProjectCode) -> str:
-    if type(value) is bool:
-        return str(value)
-    if type(value) is str:
-        return value if _WORD.fullmatch(value) else ""
-    if type(value) is FunctionType:
-        is_own = _is_projects(value.__globals__, project)
-        return f"{value.__module__}.{value.__qualname__}" if is_own else ""
-    if type(value) is ModuleType:
-        return value.__name__ if _is_projects(vars(value), project) else ""
-    kind = value if issubclass(type(value), type) else type(value)
-    return "" if kind.__module__ == "builtins" else type.__repr__(kind)
 
 
 class CallGraph:
@@ -139,7 +96,7 @@ class CallGraph:
 
     def can_reach(self, task: str, function_name: str) -> bool:
         """Return whether a task may call a function. A call through a registry or ``getattr`` does not show."""
-        pending = set(_own_functions(self._tasks[task]))
+        pending = set(own_functions(self._tasks[task]))
         seen: set[FunctionType] = set()
         while pending:
             function = pending.pop()
@@ -156,13 +113,13 @@ class CallGraph:
         members = [member for scope in self._scopes for member in scope.copy().items()]
         classes = {id(value): value for _, value in members if issubclass(type(value), type)}
         members += [member for kind in classes.values() for member in vars(kind).copy().items()]
-        members += [(each.__name__, each) for task in self._tasks.values() for each in _own_functions(task)]
+        members += [(each.__name__, each) for task in self._tasks.values() for each in own_functions(task)]
         functions: dict[str, set[FunctionType]] = defaultdict(set)
         for name, value in members:
             function = value.__func__ if type(value) in (MethodType, staticmethod, classmethod) else value
             if type(function) is FunctionType:
-                found = [each for each in (function, *_enclosed(function)) if type(each) is FunctionType]
-                functions[name].update(each for each in found if _is_projects(each.__globals__, self._project))
+                found = [each for each in (function, *enclosed(function)) if type(each) is FunctionType]
+                functions[name].update(each for each in found if is_projects(each.__globals__, self._project))
         return functions
 
 
@@ -172,22 +129,23 @@ def reachable_functions(tasks: Mapping[str, Any], project: ProjectCode) -> dict[
     @functools.cache
     def named_by(function: FunctionType) -> list[FunctionType]:
         named = [each for each in named_globals(function) if type(each) is FunctionType]
-        named += [inner for each in named for inner in _enclosed(each) if type(inner) is FunctionType]
-        return [each for each in named if _is_projects(each.__globals__, project)]
+        named += [inner for each in named for inner in enclosed(each) if type(inner) is FunctionType]
+        return [each for each in named if is_projects(each.__globals__, project)]
 
     found: dict[str, set[FunctionType]] = {name: set() for name in tasks}
     for name, task in tasks.items():
-        pending = {each for each in _own_functions(task) if _is_projects(each.__globals__, project)}
+        pending = {each for each in own_functions(task) if is_projects(each.__globals__, project)}
         while pending:
             found[name] |= pending
             pending = {each for function in pending for each in named_by(function)} - found[name]
     return found
 
 
-def named_globals(function: FunctionType) -> list[Any]:
+def named_globals(function: FunctionType, imported: Iterable[Any] = ()) -> list[Any]:
     """Return the globals that a function names, in its own module and in the modules that it names or imports."""
     names = names_in(function.__code__)
     values = {id(each): each for each in (function.__globals__.get(name, sys.modules.get(name)) for name in names)}
+    values.update((id(each), each) for each in imported)
     modules = [each for each in values.values() if type(each) is ModuleType]
     for module in modules:  # which grows meanwhile
         members = {id(vars(module)[name]): vars(module)[name] for name in names if name in vars(module)}
@@ -204,10 +162,10 @@ def names_in(code: CodeType) -> set[str]:
 def _loaded_scopes(project: ProjectCode) -> list[dict[str, Any]]:
     """Return the globals of each of the project's modules that has been imported."""
     scopes = [vars(module) for module in list(sys.modules.values()) if type(module) is ModuleType]
-    return [scope for scope in scopes if _is_projects(scope, project)]
+    return [scope for scope in scopes if is_projects(scope, project)]
 
 
-def _is_projects(scope: Mapping[str, Any], project: ProjectCode) -> bool:
+def is_projects(scope: Mapping[str, Any], project: ProjectCode) -> bool:
     name = scope.get("__name__")
     path = scope.get("__file__")
     if type(name) is not str or type(path) is not str:
@@ -215,7 +173,7 @@ def _is_projects(scope: Mapping[str, Any], project: ProjectCode) -> bool:
     return not name.startswith("__") and project.owns_module(name, path)
 
 
-def _own_functions(task: Any) -> Iterator[FunctionType]:
+def own_functions(task: Any) -> Iterator[FunctionType]:
     task = getattr(task, "celery", task)
     pending, seen, modules = [task.run], set(), {task.__module__}
     while pending:
@@ -225,7 +183,7 @@ def _own_functions(task: Any) -> Iterator[FunctionType]:
         if type(function) is not FunctionType or function in seen:
             continue
         seen.add(function)
-        pending += _enclosed(function)
+        pending += enclosed(function)
         if function.__globals__.get("__name__") not in modules:
             continue
         yield function
@@ -236,7 +194,7 @@ def _own_functions(task: Any) -> Iterator[FunctionType]:
         pending += values + methods
 
 
-def _enclosed(function: FunctionType) -> list[Any]:
+def enclosed(function: FunctionType) -> list[Any]:
     """A decorator holds the function that it wraps."""
     return [*_closure(function), vars(function).get("__wrapped__")]
 

@@ -173,5 +173,5 @@ class VerdictFile:
         except (OSError, ValueError, RecursionError) as exc:
             if path not in self._ignored:
                 self._ignored.add(path)
-                logger.info("Ignoring %s, so where tasks run is learned again: expected JSON: %s", path, exc)
+                logger.info("Ignoring %s, so only the broker's verdicts are remembered: expected JSON: %s", path, exc)
             return {}

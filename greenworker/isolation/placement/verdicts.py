@@ -16,8 +16,12 @@ from greenworker.sharing.hazards import Hazard
 DELAY_FACTOR = 4  # for each time that a name is sent back
 MAX_RETURNS = 8
 MAX_DELAY = DAY
-# A detail of NEEDS_PROCESS. It is saved, and later starts recognize the bar by it.
-OWN_CONNECTIONS = "each run needs a database connection of its own; use a pool, or set max_running or -c"
+# Details of NEEDS_PROCESS. They are saved, and later starts recognize the bar by them.
+OWN_CONNECTIONS = "each run needs a database connection of its own; use psycopg_pool, or set max_running or -c"
+FAILING_POOL = (
+    "its connection pool may raise an error when it is empty; set begins_green if the pool waits instead, or if "
+    "max_running is at most its size"
+)
 
 
 class Place(enum.StrEnum):
@@ -143,7 +147,7 @@ class Verdict(NamedTuple):
     hazard: Hazard | None = None
     footprint: Footprint = MappingProxyType({})  # empty if no run was examined
     warm_up: float | None = None  # the seconds that its first run in a process takes longer, if that is known
-    globals_version: str = ""  # see ``task_code.globals_versions``; empty up to 0.10.0
+    globals_version: str = ""  # see ``choices.globals_versions``; empty up to 0.10.0
 
     @property
     def place(self) -> Place:
@@ -152,6 +156,13 @@ class Verdict(NamedTuple):
     @property
     def reason(self) -> str:
         return RULES[self.cause].text.format(self.detail)
+
+    @property
+    def how_bar_ends(self) -> str:
+        """A sentence to follow the reason of a saved bar, which outlasts a cure outside its function, or ""."""
+        if self.hazard is None or not self.hazard.checksum:
+            return ""
+        return f". If you have cured that elsewhere, edit {self.hazard.function}() too: a new comment ends the bar"
 
     @property
     def stands_until(self) -> float:

@@ -49,3 +49,10 @@ def test_no_task_fails_at_a_small_server(scene, server, name):
 def test_task_with_a_pool_or_a_limit_goes_green(scene, server, name):
     with make_worker(scene, server) as worker:
         wait_until(lambda: worker.pid in run_backlog(scene, name, 30), 60, "a green run")
+
+
+@pytest.mark.parametrize("flags", [(), ("-c", "8")])
+def test_task_with_a_pool_that_does_not_wait_stays_in_children(scene, server, flags):
+    with make_worker(scene, server, *flags) as worker:
+        assert worker.pid not in run_backlog(scene, "borrow_or_fail", 120)
+        assert "may raise an error when it is empty" in verdict(scene, "borrow_or_fail")["reason"]

@@ -51,6 +51,9 @@ def test_hazards_and_harmless_habits(tmp_path: Path) -> None:
     found = check_tasks(tmp_path, "compared")
     line = load_program("sharing/compared").splitlines().index("    service.total = 0") + 1
     assert found["running_total"].evidence.endswith(f"compared.py:{line}")
+    in_default = found["default_argument_of_a_method"]
+    assert (in_default.function, in_default.in_current_code()) == ("get_or_create", in_default)
+    assert in_default.checksum, "without it, any new code would end the bar"
     without_line = found["log_level"]
     assert "changes compared.logger.level in run after run. All tasks" in without_line.text
     assert without_line.evidence == "compared.logger.level"
@@ -63,6 +66,12 @@ def test_ordered_ids_and_the_shared_loop_are_harmless_but_their_lookalikes_are_n
     in_library = found["library_with_a_global_of_its_own"]
     assert in_library.cure.startswith(f"add the line 'shared_places = {in_library.expression}' to [worker], but only")
     assert "green runs would get each other's" in in_library.cure
+
+
+@pytest.mark.packages
+def test_connections_in_a_pool_of_peewee_are_no_shared_state(tmp_path: Path) -> None:
+    packages = install("peewee-packages", ["peewee==4.5.6"])
+    check_tasks(tmp_path, "peewee_pool", PYTHONPATH=os.pathsep.join(map(str, [tmp_path, REPOSITORY, packages])))
 
 
 @pytest.mark.packages

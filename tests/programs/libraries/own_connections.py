@@ -6,6 +6,7 @@ from contextlib import closing
 
 import psycopg
 import psycopg2
+import psycopg2.pool
 import psycopg_pool
 from celery import Celery
 
@@ -43,4 +44,17 @@ def borrow():
         pools.append(psycopg_pool.ConnectionPool(DATABASE, min_size=1, max_size=10, open=True))
     with pools[0].connection() as connection:
         connection.execute(SLEEP)
+    return os.getpid()
+
+
+failing_pool = psycopg2.pool.ThreadedConnectionPool(0, 2, DATABASE)
+
+
+@app.task(name="tests.borrow_or_fail")
+def borrow_or_fail():
+    connection = failing_pool.getconn()
+    try:
+        connection.cursor().execute(SLEEP)
+    finally:
+        failing_pool.putconn(connection)
     return os.getpid()

@@ -405,3 +405,14 @@ class Feed:
 def default_argument_of_a_method(n):
     "compared.FeedManager.get_or_create.defaults[...]['url']"
     Feed.objects.get_or_create(f"https://feeds.example/{n}")
+
+
+class Journal:
+    def note(self, entry, latest={}):  # greenworker: shared  # noqa: B006
+        latest.update({"entry": entry})
+        wait()
+
+
+@app.task
+def accepted_default_argument(n):
+    Journal().note(f"entry {n}")

@@ -1,9 +1,31 @@
 """The pool of Django's connections. Its scenarios with a real server are in ``django_scenes``."""
 
-from greenworker.integrations.django.database_pool import CHECK_INTERVAL, MAX_IDLE
+import math
+
+import pytest
+
+from greenworker.base.shared_flag import SharedFlag
+from greenworker.green.backends import get_backend
+from greenworker.integrations.django import touches
+from greenworker.integrations.django.database_pool import CHECK_INTERVAL, MAX_IDLE, DatabasePool, LoweredLimit
 
 POSTGRES_WAIT = 5.0  # seconds for which DROP DATABASE waits for the other sessions to end
 
 
 def test_an_idle_session_is_closed_before_drop_database_gives_up() -> None:
     assert MAX_IDLE + CHECK_INTERVAL < POSTGRES_WAIT
+
+
+@pytest.mark.parametrize(
+    ("until", "advice"),
+    [(math.inf, "make room on the server"), (0.0, "raise [worker] database_connections if the server has room")],
+)
+def test_log_advises_more_connections_only_if_the_server_has_room(monkeypatch, until, advice) -> None:
+    lines = []
+    monkeypatch.setattr(touches, "warn_from_thread", lambda text, *args: lines.append(text % args))
+    pool = DatabasePool(get_backend("threads"), lambda usable: 20, 0, 1, children=int, has_sessions=SharedFlag())
+    pool.database("default").backoffs["refusal"] = LoweredLimit(3, until)
+    log = touches.TouchLog(pool)
+    for _ in range(touches.MIN_STREAK):
+        log.note_lease_ended("default", "raw SQL")
+    assert f"If that is too few, {advice}" in lines[0]

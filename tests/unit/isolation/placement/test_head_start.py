@@ -96,3 +96,12 @@ def test_thread_safe_names_take_no_turns_with_other_names():
     assert [wait(head_starts, each) for each in (first, second, examined)] == [1, 0, 0]
     head_starts.on_start(examined, "examined", 0.0)
     assert wait(head_starts, second) == 0
+
+
+def test_restart_of_a_thread_safe_name_is_no_slower_than_its_first_start():
+    profile = Profile("a", Verdict(Cause.BEGINS_GREEN))
+    profile.verdict = Verdict(Cause.EXAMINED, waited=3, warm_up=2)
+    head_starts = HeadStarts({"a": profile})
+    head_starts.on_start(profile, "first", 0.0)
+    assert wait(head_starts, profile) == 1
+    assert run_alone(head_starts, profile, 0.01) == 0

@@ -8,13 +8,14 @@ from itertools import permutations
 import pytest
 
 from greenworker.isolation.placement import footprints
+from greenworker.isolation.placement.candidates import Candidates
 from greenworker.isolation.placement.decisions import Setup
 from greenworker.isolation.placement.footprints import RunningCode
 from greenworker.isolation.placement.refreshes import Refresh
 from greenworker.isolation.placement.table import Project, VerdictTable
 from greenworker.isolation.placement.verdict_file import VerdictFile, from_rows, to_rows
 from greenworker.isolation.placement.verdict_history import merge
-from greenworker.isolation.placement.verdicts import OWN_CONNECTIONS, Cause, Verdict
+from greenworker.isolation.placement.verdicts import FAILING_POOL, OWN_CONNECTIONS, Cause, Verdict
 from greenworker.sharing.hazards import CHANGED, NO_LINE, Hazard, Hazards
 from greenworker.sharing.source import FunctionSource, ProjectCode, _read_lines
 
@@ -161,6 +162,34 @@ def test_bar_for_own_connections_ends_with_a_limit_or_with_new_code(start):
     assert causes(start(may_grow=lambda task: False))[0] is Cause.NEW
     assert causes(start(Cause.BEGINS_GREEN))[0] is Cause.BEGINS_GREEN
     assert causes(start(edits={"shop_views": "new"}))[0] is Cause.REOPENED
+
+
+def test_bar_for_a_pool_that_does_not_wait_outlasts_a_limit(start):
+    learn(start(), Cause.NEEDS_PROCESS, detail=FAILING_POOL)
+    assert causes(start(may_grow=lambda task: False))[0] is Cause.NEEDS_PROCESS
+    assert causes(start(Cause.BEGINS_GREEN))[0] is Cause.BEGINS_GREEN
+    assert causes(start(edits={"shop_views": "new"}))[0] is Cause.REOPENED
+
+
+def test_reason_says_that_the_examined_runs_were_before_this_start(start):
+    learn(start(), Cause.EXAMINED, detail="5 runs")
+    table = start()
+    candidates = Candidates(table, 2, lambda hazard: None)
+    profile = table.profiles["a"]
+    assert candidates.reason(profile).endswith("worker started, and the new examination has only seen 0 of 5 runs")
+    profile.examination.passed = 5
+    assert candidates.reason(profile) == "no shared state was found in 5 runs"
+
+
+def test_saved_bar_says_which_edit_ends_it(start, caplog):
+    source = "def send(): pass"
+    hazard = HAZARD._replace(module="shop_helper", function="send", checksum=FunctionSource(1, source).checksum)
+    learn(start(edits={"shop_helper": source}), Cause.SHARES, hazard=hazard)
+    table = start(edits={"shop_helper": source})
+    with caplog.at_level(logging.INFO):
+        table.announce()
+    assert "edit send() too" in caplog.text
+    assert "edit send() too" in Candidates(table, 2, lambda hazard: None).reason(table.profiles["a"])
 
 
 def test_old_and_new_code_keep_their_own_verdicts_in_any_order(start):
