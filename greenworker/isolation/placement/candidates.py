@@ -168,17 +168,21 @@ class Candidates:
             return f"{verdict.reason}: {progress}"
         if verdict.cause is Cause.BEGINS_GREEN and self._must_be_examined(profile):
             return f"{verdict.reason}, and the examination for shared state has only seen {progress}"
-        is_remembered = verdict.since < self._started_at
-        is_unconfirmed = self._must_be_examined(profile) and not self._has_passed(profile)
-        if verdict.cause is Cause.EXAMINED and is_remembered and is_unconfirmed:
-            return f"{verdict.reason} before this worker started, and the new examination has only seen {progress}"
         if verdict.cause is not Cause.NEW:
-            return verdict.reason + verdict.how_bar_ends if is_remembered else verdict.reason
+            return verdict.reason + self._note_if_remembered(profile, progress)
         if not profile.has_been_busy:
             return "it has been rare so far, and only busy tasks move to green threads"
         if self.needs_examination(profile):
             return f"it is being examined for shared state: {progress}"
         return "it is being measured, to see whether its runs mostly wait"
+
+    def _note_if_remembered(self, profile: Profile, progress: str) -> str:
+        verdict = profile.verdict
+        if verdict.since >= self._started_at:
+            return ""
+        if verdict.cause is Cause.EXAMINED and self._must_be_examined(profile) and not self._has_passed(profile):
+            return f" before this worker started, and the new examination has only seen {progress}"
+        return verdict.how_bar_ends
 
     def after_run(self, profile: Profile, child: ChildProcess, seconds: float, *, has_succeeded: bool) -> None:
         """Act on a run in a child, which may have been examined."""

@@ -105,6 +105,10 @@ class ChoiceReader:
                 yield name, value
                 if type(value) is dict:
                     dictionaries.append(value)
+        for name in names_in(function.__code__):
+            value = function.__globals__.get(name)
+            if type(value) is str and value in ("0", "1"):  # a switch from the environment, under any name
+                yield name, value
         for dictionary in dictionaries:
             yield from ((key, read_item(dictionary, key)) for key in keys)
 
@@ -128,8 +132,6 @@ class ChoiceReader:
         if type(value) is int:
             return self._describe_text(name, str(value)) if value.bit_length() < 8 else ""
         if type(value) is str:
-            if not name and value in ("0", "1"):  # a switch from the environment, in a global
-                return value
             return self._describe_text(name, value)
         if type(value) is FunctionType:
             is_own = is_projects(value.__globals__, self._project)
@@ -141,7 +143,7 @@ class ChoiceReader:
 
     def _describe_text(self, name: str, text: str) -> str:
         if SMALL_NUMBER.fullmatch(text):
-            return text if name and not NUMBER_OF_INSTANCE.search(name) else ""
+            return text if name and not NUMBER_OF_INSTANCE.search(name.upper()) else ""
         if scheme := URL_SCHEME.match(text):
             return scheme.group()
         return text if WORD.fullmatch(text) and text != self._host else ""

@@ -125,6 +125,8 @@ def test_late_module_that_cannot_be_compiled_is_skipped(load, tmp_path):
         ("STARTED_AT", 1_800_000_000, 1_800_000_001, False),
         ("PID", 7, 8, False),
         ("POD_INDEX", 0, 1, False),
+        ("POD_INDEX", "0", "1", False),
+        ("use_legacy", "0", "1", True),
         ("HOST", socket.gethostname(), "pod-2", False),
         ("count", 3, 4, False),
     ],
