@@ -44,6 +44,8 @@ def print_gain(found: Deployment, tasks: Sequence[TaskSummary], write_command: s
     elif waiting:
         console.print(f"{len(waiting)} busy task name(s) mostly wait. One core could run this many at once:")
         console.print(Group(*waiting[:MAX_EXPLAINED], indent=2))
+        if fixed := [node.setup.baseline for node in found.facts.values() if node.setup and node.setup.is_fixed]:
+            console.print(f"At present, a fixed concurrency lets a worker process run only {min(fixed)} tasks at once.")
     elif too_few:
         console.print(
             f"It is too early to say what {listing(too_few)} would gain from green threads. That takes {BUSY_RUNS} "
@@ -59,7 +61,7 @@ def print_gain(found: Deployment, tasks: Sequence[TaskSummary], write_command: s
 def _describe_gain(task: TaskSummary) -> str:
     text = f"{task.name}: about {task.per_core:,}"
     if login := task.facts.login_limit:
-        return f"{text}, but only {login.limit} connect to {login.host} at once until you set its max_running"
+        return f"{text}, but each worker lets only {login.limit} connect to {login.host} unless it has a max_running"
     return text
 
 

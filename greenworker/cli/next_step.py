@@ -30,6 +30,10 @@ from greenworker.settings.table import ROW_BY_NAME
 
 WANTED_GAIN = 4  # times the baseline; if fewer runs fit on a core, the core would be the limit
 NO_CANDIDATE = "no task has so far been busy, mostly waited, and been able to run in green threads"
+WORKERS_DIFFER = (
+    "The workers differ, so one file cannot set their concurrency. To let a worker run more at once, replace its -c N "
+    "with --min-concurrency N"
+)
 HEADER = "# Proposed by greenworker doctor from the runs so far. Review it, and ask the doctor again once it applies."
 
 
@@ -57,13 +61,17 @@ def propose(found: Deployment, tasks: Sequence[TaskSummary], findings: Sequence[
     for each in *cures, *_for_tasks(found, tasks):
         if not any(patterns.matches(each.section, earlier.section) for earlier in chosen):
             chosen.append(each)
-    return [*_for_worker(setups(found), tasks), *sorted(chosen, key=lambda each: each.section)]
+    return [*_for_worker(found, tasks), *sorted(chosen, key=lambda each: each.section)]
 
 
-def _for_worker(workers: Sequence[Setup], tasks: Sequence[TaskSummary]) -> Iterator[Proposal]:
+def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Proposal]:
+    workers = setups(found)
     setup = workers[0]
     if setup.name or len({(each.baseline, each.may_grow, each.processes) for each in workers}) > 1:
-        yield Proposal("worker", {}, "The workers differ, so turn each one's concurrency into min_concurrency yourself")
+        yield Proposal("worker", {}, WORKERS_DIFFER)
+        return
+    if found.lacks_cpu:
+        yield Proposal("worker", {}, "The concurrency stays as it is, because a worker lacks CPU time")
         return
     waiting = [(task.costs.seconds, task.per_core) for task in tasks if task.costs and task.per_core]
     if not (waiting and setup.may_grow):
@@ -85,7 +93,7 @@ def _free_concurrency(setup: Setup, baseline: int) -> Proposal:
     if setup.is_thread_safe:
         return Proposal("worker", {}, "The concurrency stays as it is, because it is what your service takes")
     seen = (
-        f"The worker has run up to {baseline} tasks at once. It keeps that, and runs more while they go well, so "
+        f"The worker may run up to {baseline} tasks at once. It keeps that, and runs more while they go well, so "
         f"{baseline} is no longer an upper limit. "
     )
     if setup.is_prefork:
@@ -132,13 +140,12 @@ def _more_logins(name: str, limit: Limit) -> Proposal:
 
 
 def changes(proposals: Sequence[Proposal], found: Deployment) -> list[Proposal]:
-    """Return the proposals that would change a setting. Those that cannot safely be set have a ``doubt``."""
+    """Return the proposals that would change a setting, so no remarks. Those that are unsafe have a ``doubt``."""
     changing = []
     for each in proposals:
-        present, obstacle = _present_values(each, found)
-        is_set = all(present.get(key) == str(value) for key, value in each.values.items())
-        if not is_set:
-            changing.append(each._replace(doubt=obstacle or each.doubt))
+        present, doubt = _present_values(each, found)
+        if any(present.get(key) != str(value) for key, value in each.values.items()):
+            changing.append(each._replace(doubt=doubt or each.doubt))
     return changing
 
 
@@ -147,17 +154,15 @@ def as_ini(proposals: Sequence[Proposal], found: Deployment) -> str:
     lines = [HEADER]
     remarks = [each for each in proposals if not each.values]
     for each in *remarks, *changes(proposals, found):
-        present, _ = _present_values(each, found)
-        values = each.values
-        obstacle = each.doubt
-        mark = "# " if obstacle else ""
+        mark = "# " if each.doubt else ""
         header = f"{mark}[{one_line(each.section)}]"
         if header not in lines:
             lines += ["", header]
-        comment = f"{each.seen}. NOT SET, because {obstacle}." if obstacle else f"{each.seen}."
+        comment = f"{each.seen}. NOT SET, because {each.doubt}." if each.doubt else f"{each.seen}."
         lines += [f"# {line}" for line in textwrap.wrap(one_line(comment), 110)]
-        lines += [f"{mark}{key} = {value}" for key, value in values.items()]
-        if kept := [f"{mark}{key} = {value}" for key, value in present.items() if key not in values]:
+        lines += [f"{mark}{key} = {value}" for key, value in each.values.items()]
+        present, _ = _present_values(each, found)
+        if kept := [f"{mark}{key} = {value}" for key, value in present.items() if key not in each.values]:
             lines += ["# From the section that has applied so far:", *kept]
     return "\n".join(lines) + "\n"
 

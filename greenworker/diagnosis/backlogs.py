@@ -132,7 +132,8 @@ def _check_parked(found: Deployment, queue: str) -> Iterator[Finding]:
     for limit, count in found.limited.get(queue, {}).items():
         if count:
             by_name[LIMIT_SUFFIX.sub("", limit)][limit] = count
-    in_turns: Counter[str] = Counter()  # these are checked together, since at any moment some of them have no run
+    # The names that only wait for their turns are judged together. Alone, one may happen to have no task running.
+    in_turns: Counter[str] = Counter()
     for name, limits in by_name.items():
         count = limits.total()
         delay = max(found.rate_delays.get(queue, {}).get(limit, 0.0) for limit in limits)
@@ -171,7 +172,8 @@ def _parked_drain_time(found: Deployment, queue: str, parked: Mapping[str, int])
 def age_of(found: Deployment, queue: Queue) -> float:
     """Return the seconds for which a queue's oldest task has waited at least, or 0 if that is not known.
 
-    Celery's messages have no timestamp. But if more waited at some time than have started since, one still does.
+    Celery's messages have no timestamp, so the queue's history has to tell. If 500 tasks waited ten minutes ago, and
+    only 300 have started since, the oldest has waited for at least ten minutes.
     """
     ages = [queue.oldest_age]
     if queue.depth or _held(found, queue.name):
@@ -195,7 +197,10 @@ def _held(found: Deployment, queue: str) -> Counter[str]:
 
 
 def _history(found: Deployment, queue: Queue) -> Sequence[Point]:
-    """Return the longest record since the queue was last empty. The nodes' are taken at more regular times."""
+    """Return the longest history of a queue since it was last empty.
+
+    The supervisor's is used only if no node has one, because the nodes measure at more regular times.
+    """
     records = [node.queues[queue.name] for node in _consumers(found, queue.name)] or [queue.history]
     return max((list(takewhile(lambda point: point.backlog, points)) for points in records), key=len)
 
@@ -212,7 +217,7 @@ def _taken(found: Deployment, queue: str, period: float) -> float | None:
         if not points or points[-1].ago < MIN_PERIOD / 2:
             return None
         start = next((point for point in points if point.ago >= period), None)
-        if start is None:  # the node that it has replaced probably worked as fast
+        if start is None:  # The node is younger than the period. Assume that its predecessor worked as fast.
             total += points[-1].taken * period / points[-1].ago
         else:
             total += start.taken
@@ -220,7 +225,7 @@ def _taken(found: Deployment, queue: str, period: float) -> float | None:
 
 
 def _growth(history: Sequence[Point], backlog: int) -> float:
-    """Return the growth a minute, or 0 unless it has been steady and goes on."""
+    """Return by how many tasks a backlog grows each minute. Return 0 unless it has grown steadily, and still does."""
     points = [point for point in reversed(history) if point.ago <= GROWTH_PERIOD]  # oldest first
     if len(points) < 4 or points[0].ago - points[-1].ago < 0.9 * MIN_PERIOD:
         return 0.0

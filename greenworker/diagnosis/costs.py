@@ -94,8 +94,8 @@ def explain(task: CostSummary, green_tasks: Sequence[CostSummary]) -> str | None
 def runs_per_core(task: CostSummary, typical_run: Sequence[float] | None) -> int | None:
     """Return how many runs at once would fill a core, or None unless the name is busy and mostly waits.
 
-    ``typical_run`` is the CPU time and the wait of a warm run in a child. The mean also has imports and examinations.
-    But after a deploy, a green name's only runs in a child are examined, and so slow. The lower CPU time counts.
+    ``typical_run`` is the CPU time and the wait of a warm run in a child. Its CPU time is too high after a deploy, when
+    all runs in children are examined. The mean of all runs is too high if it includes imports. So the lower one counts.
     """
     if task.runs < BUSY_RUNS or task.seconds < task.runs * MIN_RUN_TIME:
         return None

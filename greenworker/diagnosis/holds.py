@@ -40,13 +40,18 @@ def check_holds(found: Deployment) -> Iterator[Finding]:
 
 
 def describe_hold(holds: Sequence[Hold]) -> Finding:
-    """Return the finding for the nodes that hold one task name for one cause."""
-    hold = max(holds, key=lambda each: each.waiting + each.queued)  # their sum would count messages twice
+    """Return the finding for the nodes that hold one task name for one cause.
+
+    A hold's tasks are ``waiting`` in its worker, or still ``queued`` on the broker.
+    """
+    hold = max(holds, key=lambda each: each.waiting + each.queued)
     task = hold.task
     running = sum(each.running for each in holds)
-    count = f"{sum(each.waiting for each in holds):,} task(s) of {task} wait"
-    if any(each.queued for each in holds):  # those may have other names
+    if any(each.queued for each in holds):
+        # All nodes see the same messages on the broker, so only one node's count is used. Those may have any task name.
         count = f"{hold.waiting + hold.queued:,} task(s) wait in the queue {hold.queue}"
+    else:
+        count = f"{sum(each.waiting for each in holds):,} task(s) of {task} wait"
     advice = ADVISERS[hold.cause](hold)
     text = f"{count}, and only {running:,} run(s) of {task} are in progress, because {advice.why}"
     return Finding(WARNING, HELD, text, f"{advice.lift}\nThe risk: {advice.risk}", HELD, task)

@@ -88,7 +88,10 @@ class Losses:
 
     @property
     def fails_under_load(self) -> bool:
-        """Whether the runs at the baseline would have had some bursts too, if the concurrency did not matter."""
+        """Whether more runs go wrong above the baseline, by more than chance explains.
+
+        If the concurrency did not matter, the runs within the baseline would have had ``expected`` bursts of errors.
+        """
         expected = self.bursts["above"] * self.runs["within"] / max(1, self.runs["above"])
         return self.is_worse("above", "within") and min(expected, self.bursts["above"]) >= MIN_BURSTS
 
@@ -137,8 +140,9 @@ def check_losses(found: Deployment) -> Iterator[Finding]:
             yield from _compare(task)
         if task.for_customer > NOTABLE_SHARE * task.runs["all"] and task.name not in with_failing_hosts:
             runs = f"{task.for_customer:,} of {task.runs['all']:,} runs of {task.name}"
-            text = f"{runs} got an error for one account or host"
-            yield Finding(WARNING, "losses", text, "look in the log for a revoked key or a customer's broken address")
+            text = f"{runs} got an error that concerns their own account or host"
+            fix = "look in the log for revoked keys or broken addresses. If all hosts fail, check the worker's network"
+            yield Finding(WARNING, "losses", text, fix)
 
 
 def check_receivers(found: Deployment) -> Iterator[Finding]:
@@ -146,7 +150,7 @@ def check_receivers(found: Deployment) -> Iterator[Finding]:
     tallies = [task.tally for _, task in found.task_facts() if task.tally]
     for error, count in _total(tally.receiver_errors for tally in tallies).most_common(MAX_NAMES):
         runs = sum(tally.runs["all"] for tally in tallies if error in tally.receiver_errors)
-        text = f"The signal receiver {error} {count:,} time(s) in {runs:,} runs, which went on without its work"
+        text = f"A signal's receiver has failed {count:,} time(s) in {runs:,} runs, which went on without it: {error}"
         yield Finding(WARNING, "receivers", text, "correct the receiver; the log has its traceback")
 
 

@@ -47,7 +47,8 @@ def check_consumers(found: Deployment) -> Iterator[Finding]:
     assert found.broker is not None
     filled = [queue for queue in _without_consumer(found) if queue.depth]
     empty = [queue.name for queue in _without_consumer(found) if not queue.depth]
-    # Without a reply, the workers may only be busy. During an alarm, the count of consumers is the broker's own.
+    # If no worker has replied, they may all be too busy, so a queue may have consumers after all. But during an alarm
+    # no worker is asked, and the broker itself has counted the consumers.
     is_certain = bool(found.nodes or found.broker.alarms)
     if filled and is_certain:
         yield _unconsumed(filled)
@@ -58,8 +59,9 @@ def check_consumers(found: Deployment) -> Iterator[Finding]:
     if empty and is_certain:
         fix = f"if anything is sent there, {_consume_advice(empty)}"
         yield Finding(WARNING, "queues", f"No worker consumes {listing(empty)}", fix)
+    has_remote_control = found.broker.has_broadcasts
     for queue in found.queues:
-        if queue.depth and not found.broker.has_broadcasts:
+        if queue.depth and not has_remote_control:
             text = f"{queue.depth:,} task(s) wait in {queue.name}, and this broker does not tell who consumes it"
             yield Finding(UNKNOWN, "queues", text, "if that number does not fall, ask the workers' /readyz")
     if consumed := [queue.name for queue in found.queues if queue.consumers]:

@@ -77,7 +77,8 @@ def _outage_fix(found: Deployment, hosts: Hosts, tasks: Sequence[str]) -> str:
     swallowed = [
         node.swallowed[host] for node in found.vitals.values() for host in hosts.names if host in node.swallowed
     ]
-    if catching := [task for report in swallowed for task in report.runs if task in tasks]:
+    swallowing_tasks = {task for report in swallowed for task in report.runs}  # its keys are task names
+    if catching := swallowing_tasks.intersection(tasks):
         fix += f" First change {listing(catching)} to raise or retry when a call is refused."
     sections = "\n".join(_breaker_section(task, hosts) for task in tasks[:MAX_TASKS])
     if "per argument NAME" in sections:

@@ -33,25 +33,25 @@ def for_dashboard(found: Deployment) -> bool:
     return not for_doctor(found)
 
 
-def with_workers(found: Deployment) -> bool:
+def has_workers(found: Deployment) -> bool:
     """The dashboard knows its own workers, even if remote control is off."""
-    return for_dashboard(found) or with_vitals(found)
+    return for_dashboard(found) or has_vitals(found)
 
 
-def with_vitals(found: Deployment) -> bool:
+def has_vitals(found: Deployment) -> bool:
     return bool(found.vitals)
 
 
-def with_facts(found: Deployment) -> bool:
+def has_facts(found: Deployment) -> bool:
     return bool(found.facts)
 
 
-def with_schedule(found: Deployment) -> bool:
+def has_schedule(found: Deployment) -> bool:
     return bool(found.schedule.entries)
 
 
-def with_rabbitmq(found: Deployment) -> bool:
-    return with_facts(found) and found.broker is not None and found.broker.product == "RabbitMQ"
+def has_rabbitmq(found: Deployment) -> bool:
+    return has_facts(found) and found.broker is not None and found.broker.product == "RabbitMQ"
 
 
 class Rule(NamedTuple):
@@ -71,40 +71,40 @@ RULES = (
     Rule(servers.check_clocks),
     # What is happening now
     Rule(stuck.check_cpu),
-    Rule(stuck.check_stuck, with_vitals, "stuck", "No hanging tasks keep others from starting"),
-    Rule(holds.check_holds, with_vitals, "held", "No worker holds back a backlog out of caution"),
+    Rule(stuck.check_stuck, has_vitals, "stuck", "No hanging tasks keep others from starting"),
+    Rule(holds.check_holds, has_vitals, "held", "No worker holds back a backlog out of caution"),
     Rule(queues.check_consumers, for_doctor),
     Rule(queues.check_each_consumer, for_dashboard),
     Rule(queues.check_queues),
-    Rule(backlogs.check_backlogs, with_workers, "backlog", "No consumed queue is falling behind"),
+    Rule(backlogs.check_backlogs, has_workers, "backlog", "No consumed queue is falling behind"),
     Rule(errors.check_breakers),
-    Rule(errors.check_retries, with_workers, "retries", "No task keeps retrying without success"),
+    Rule(errors.check_retries, has_workers, "retries", "No task keeps retrying without success"),
     Rule(errors.check_failures),
     Rule(refusals.check_outages),
     Rule(refusals.check_failing_hosts),
     Rule(refusals.check_refusals),
-    Rule(schedule.check_schedule, with_schedule, "schedule", "No periodic task is overdue"),
+    Rule(schedule.check_schedule, has_schedule, "schedule", "No periodic task is overdue"),
     Rule(schedule.check_fault, for_doctor),
     Rule(stuck.check_long_runs),
-    Rule(memory.check_memory, with_vitals, "memory", "No worker's memory keeps growing"),
+    Rule(memory.check_memory, has_vitals, "memory", "No worker's memory keeps growing"),
     Rule(workers.check_shared_state),
     Rule(workers.check_task_controls),
     # The workers' settings, and how their tasks have done since the start
-    Rule(workers.check_files, with_facts, "files", "The open file limits suit the concurrency"),
-    Rule(workers.check_connections, with_facts, "connections", "No task has run out of connections lately"),
-    Rule(workers.check_drivers, with_facts, "drivers", "No driver that is known to block is loaded"),
-    Rule(workers.check_integrations, with_facts, "integrations", "No worker reports an active integration"),
-    Rule(workers.check_acks, with_facts, "acks", "All tasks are acknowledged after they have run"),
-    Rule(workers.check_blocking, with_facts, "blocking", "No task with isolation = green has blocked the others"),
+    Rule(workers.check_files, has_facts, "files", "The open file limits suit the concurrency"),
+    Rule(workers.check_connections, has_facts, "connections", "No task has run out of connections lately"),
+    Rule(workers.check_drivers, has_facts, "drivers", "No driver that is known to block is loaded"),
+    Rule(workers.check_integrations, has_facts, "integrations", "No worker reports an active integration"),
+    Rule(workers.check_acks, has_facts, "acks", "All tasks are acknowledged after they have run"),
+    Rule(workers.check_blocking, has_facts, "blocking", "No task with isolation = green has blocked the others"),
     Rule(
         workers.check_isolation,
-        with_facts,
+        has_facts,
         "isolation",
         "No task with isolation = auto has proved unsuitable for green threads",
     ),
     Rule(
         workers.check_time_limits,
-        with_rabbitmq,
+        has_rabbitmq,
         "time limits",
         "No time limit exceeds consumer_timeout (30m unless a queue sets it)",
     ),

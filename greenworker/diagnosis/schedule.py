@@ -13,6 +13,7 @@ from greenworker.diagnosis.backlogs import age_of
 from greenworker.diagnosis.model import UNKNOWN, WARNING, Deployment, Finding, ScheduleEntry, listing, span
 
 GRACE = MINUTE  # a takeover takes 20 s, and clocks may differ
+CLOCK_TOLERANCE = GRACE / 2  # by which a run may seem to be earlier than it was due
 STALE_AFTER = 7 * DAY  # older progress says nothing about the present: the project may use Celery's beat again
 START_BEAT = "run greenworker beat, or add -B to a worker"
 
@@ -31,14 +32,21 @@ def _last_seen(found: Deployment, name: str) -> float | None:
 
 
 def _is_overdue(found: Deployment, entry: ScheduleEntry) -> bool:
+    """Go by the record of greenworker's beat if that sends the task, and otherwise by the runs that workers saw."""
     now = found.schedule.time
-    if found.schedule.has_leader and entry.listed:
+    if _is_sent_by_our_beat(found, entry):
         return entry.due is not None and now - entry.due > GRACE
     if entry.expected_since is None:
         return False
-    watched_since = now - min((node.uptime for node in found.vitals.values()), default=0.0)
-    has_run = entry.seen is not None and entry.seen + GRACE / 2 >= entry.expected_since
-    return watched_since < entry.expected_since and not has_run
+    latest_start = now - min((node.uptime for node in found.vitals.values()), default=0.0)
+    if latest_start >= entry.expected_since:  # The task may have run in a worker that has been restarted since.
+        return False
+    return entry.seen is None or entry.seen + CLOCK_TOLERANCE < entry.expected_since
+
+
+def _is_sent_by_our_beat(found: Deployment, entry: ScheduleEntry) -> bool:
+    """A running beat of greenworker is the leader, and lists its tasks on the broker."""
+    return found.schedule.has_leader and entry.listed
 
 
 def check_fault(found: Deployment) -> Iterator[Finding]:
@@ -48,9 +56,12 @@ def check_fault(found: Deployment) -> Iterator[Finding]:
 
 def check_schedule(found: Deployment) -> Iterator[Finding]:
     entries = timetable(found)
-    if found.schedule.has_leader:
-        yield from _check_our_beat([entry for entry in entries if entry.listed], found.schedule.time)
-        yield from _check_other_beat(found, [entry for entry in entries if not entry.listed])
+    is_our_beat_running = found.schedule.has_leader
+    if is_our_beat_running:
+        ours = [entry for entry in entries if _is_sent_by_our_beat(found, entry)]
+        others = [entry for entry in entries if not _is_sent_by_our_beat(found, entry)]
+        yield from _check_our_beat(ours, found.schedule.time)
+        yield from _check_other_beat(found, others)
     elif _has_our_beat_stopped(entries, found.schedule.time):
         text = f"Beat has stopped, so nothing sends {_names(entries)}"
         yield Finding(WARNING, "schedule", text, START_BEAT, "no_beat")
@@ -73,13 +84,15 @@ def _has_our_beat_stopped(entries: Sequence[ScheduleEntry], now: float) -> bool:
 
 
 def _check_other_beat(found: Deployment, entries: Sequence[ScheduleEntry]) -> Iterator[Finding]:
+    """Check the tasks that only a beat like Celery's can be sending."""
     missed = [entry for entry in entries if entry.overdue]
-    # If one is on time, a beat runs, and a node that has left since may have had the others.
+    # One task that is on time shows that a beat runs. The missed ones may then have run on a node that has left.
     is_any_sent = any(entry.seen and not entry.overdue for entry in entries)
-    if missed and not is_any_sent and _sees_every_run(found):
+    has_no_sign_of_beat = bool(entries) and not is_any_sent
+    if missed and has_no_sign_of_beat and _sees_every_run(found):
         text = f"No beat sends these periodic tasks, which were due and have not run: {_names(missed)}"
         yield Finding(WARNING, "schedule", text, START_BEAT, "no_beat")
-    elif missed or (entries and not is_any_sent):
+    elif missed or has_no_sign_of_beat:
         text = f"No greenworker beat sends these, and no worker remembers a recent run: {_names(missed or entries)}"
         yield Finding(UNKNOWN, "schedule", text, f"unless celery beat sends them, {START_BEAT}")
 

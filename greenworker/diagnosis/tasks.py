@@ -100,7 +100,10 @@ def summarize_tasks(found: Deployment) -> list[TaskSummary]:
 
 
 def has_moved(task: TaskFacts) -> bool:
-    """A new or rare name is in children without having moved. Up to 0.8.0 there are no such names, and no causes."""
+    """Return whether evidence has sent a task to children. A new or rare one is there without any.
+
+    Workers up to 0.8.0 report no cause, and have a task in children only because of evidence.
+    """
     return task.isolation == AUTO and task.in_children and task.cause not in UNDECIDED
 
 
@@ -124,10 +127,11 @@ def _judge(name: str, facts: TaskFacts, losses: Losses, costs: CostSummary | Non
     good_runs = _good_runs(facts, losses, costs)
     if facts.watched_runs:
         facts = replace(facts, watched_runs=min(facts.watched_runs, good_runs))
-    behavior, suits = _proven_behavior(facts, losses) or _measured_behavior(facts)
-    suits = _safe_isolation(facts, suits)
-    would_move = suits != PROCESS and facts.isolation == PROCESS
-    if not good_runs and (would_move or suits == GREEN):
+    behavior, suits_behavior = _proven_behavior(facts, losses) or _measured_behavior(facts)
+    suits = _safe_isolation(facts, suits_behavior)
+    leaves_children = facts.isolation == PROCESS and suits != PROCESS
+    advises_green_threads = leaves_children or suits == GREEN
+    if advises_green_threads and not good_runs:
         suits = UNKNOWN
     if behavior == WAITS and not facts.in_children and costs and costs.computes:
         behavior = "computes and yields"
@@ -161,7 +165,7 @@ def _measured_behavior(task: TaskFacts) -> Judgement:
 
 
 def _behavior_in_child(task: TaskFacts) -> Judgement:
-    """A wait in C code looks like any other here, and shows as a block once the task is green."""
+    """Judge by the runs in a child, which cannot tell a wait in C code from one that would yield in a green thread."""
     if task.outlook is None or task.runtime is None:
         return Judgement("not measured", task.isolation)
     if task.outlook == Cause.NEW:
@@ -172,7 +176,8 @@ def _behavior_in_child(task: TaskFacts) -> Judgement:
 
 
 def _behavior_in_worker(task: TaskFacts) -> Judgement:
-    is_judged = task.outlook is not None or (task.isolation == AUTO and not task.is_async)  # in 0.9.0, only by auto
+    # A worker of 0.9.0 reports no outlook. It judges a task's blocks only under isolation = auto.
+    is_judged = task.outlook is not None or (task.isolation == AUTO and not task.is_async)
     if task.longest_block is None or (task.longest_block and not is_judged):
         return Judgement("not measured", task.isolation)
     if task.outlook == Cause.BLOCKS:

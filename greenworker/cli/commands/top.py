@@ -120,7 +120,7 @@ def _show(namespace: argparse.Namespace) -> int:
     with app.control.connected() as control:
         report = _ask(control, namespace)
         if not report.nodes:
-            print_stderr(f"No greenworker node with this command replied on {mask(app.settings.broker.url)}.")
+            print_stderr(f"No worker replied on {mask(app.settings.broker.url)}. Celery's workers do not answer top.")
             return EXIT_NO_WORKERS
         if namespace.json:
             print_json(report.as_json())

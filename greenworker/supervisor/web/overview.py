@@ -312,14 +312,15 @@ class Overview:
             {**each, "name": each["task"], "state": FAILURE, "at": each["last_at"], "error": each.get("text")}
             for each in status["failures"]
         ]
+        survey = self.backlog  # a worker's latest report on the broker and its queues
         reports = {
-            **self.backlog.get("task_controls", {}),
-            "broker": self.backlog.get("broker") or None,
+            **survey.get("task_controls", {}),
+            "broker": survey.get("broker") or None,
             "breakers": status["breakers"],
             "errors": visible(self.fleet.errors, detailed) if self.fleet.nodes else own_failures,
             "runs": {task["name"]: task["lately"] for task in status["tasks"]},
         }
-        found = read(Deployment, reports, self._backlogs(status["queues"]))
+        found = read(Deployment, reports, defaults=self._backlogs(status["queues"]))
         vitals = {name: node if detailed else _without_lines(node) for name, node in found.vitals.items()}
         return replace(found, vitals=vitals, evicted_at=self._evicted_at)
 
@@ -402,22 +403,24 @@ class Overview:
 
         A blocked worker does not reply when the nodes are asked, so its own report counts too.
         """
-        paused: dict[str, str | None] = {}
+        paused_since: dict[str, str | None] = {}  # has each of our queues, with None if it is not paused
         consumers: Counter[str] = Counter()
         for child in self.workers:
             own = child.metrics.get("queues", {})
-            paused.update(own)
+            paused_since.update(own)
             consumers.update(name for name, since in own.items() if not since and not child.metrics["idle_because"])
         depths, ages, dead = (self.backlog.get(key, {}) for key in ("depths", "ages", "dead"))
         queues: list[dict[str, Any]] = []
-        for name in {**paused, **depths}:
+        for name in {**paused_since, **depths}:
             seen = self.fleet.queues.get(name, {})
             queue = {"name": name, "depth": depths.get(name), "oldest_age": ages.get(name), "dead": dead.get(name)}
             queue["demand"] = self.backlog.get("demand", {}).get(name)
             queue["prefetched"] = self.backlog.get("prefetched", {}).get(name, 0)
-            queue["paused_since"] = paused.get(name)
-            queue["paused"] = bool(paused[name]) if name in paused else seen.get("paused", False)
-            queue["consumers"] = max(consumers[name], seen.get("consumers") or 0) or seen.get("consumers")
+            queue["paused_since"] = paused_since.get(name)
+            queue["paused"] = bool(paused_since[name]) if name in paused_since else seen.get("paused", False)
+            queue["consumers"] = seen.get("consumers")  # None if it is not known
+            if consumers[name]:
+                queue["consumers"] = max(consumers[name], queue["consumers"] or 0)
             queues.append({**queue, "delayed": seen.get("delayed")})
         found = self._backlogs(queues)
         oldest = {queue.name: age_of(found, queue) or None for queue in found.queues}

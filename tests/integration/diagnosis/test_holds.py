@@ -137,7 +137,7 @@ def test_the_mail_limit_is_named_and_its_section_works_for_any_name(shop):
         finding = held(shop, f"how many connections {host} accepts")
         wait_until(lambda: service.calls > 20, 60.0)
         report = shop.run_with_workers("doctor", "--timeout", "3s", "--write", "next.ini").stdout
-        assert f"but only {cpu_count()} connect to {host} at once" in report
+        assert f"but each worker lets only {cpu_count()} connect to {host}" in " ".join(report.split())
         assert "everything is a comment" in report
         assert service.peak <= cpu_count()
 
@@ -166,7 +166,9 @@ def test_the_mail_limit_is_named_before_the_concurrency_becomes_automatic(shop):
         send(shop, EMAIL, host, 60)
         wait_until(lambda: service.calls >= 40, 90.0)
         report = shop.run_with_workers("doctor", "--timeout", "3s", "--write", "next.ini").stdout
-    assert f"but only 2 connect to {host} at once until you set its max_running" in " ".join(report.split())
+    sentences = " ".join(report.split())
+    assert f"but each worker lets only 2 connect to {host} unless it has a max_running" in sentences
+    assert "At present, a fixed concurrency lets a worker process run only 2 tasks at once." in sentences
     assert "Each worker runs only 2 at once" in (shop.scene.folder / "next.ini").read_text()
 
 

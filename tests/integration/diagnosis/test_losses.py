@@ -209,7 +209,7 @@ def test_a_receiver_that_fails_in_every_run_is_reported(shop, isolation):
     run_all(shop, *[("audited",)] * 12)
     report = doctor(shop)
     assert warnings(report, "receivers").startswith(
-        "The signal receiver audit raised RuntimeError 12 time(s) in 12 runs"
+        "A signal's receiver has failed 12 time(s) in 12 runs, which went on without it: audit raised RuntimeError"
     )
     assert not warnings(report)
 
