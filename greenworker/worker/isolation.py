@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +18,10 @@ from greenworker.base.resources import cpu_count, cpu_limit, default_memory_budg
 from greenworker.base.shared_flag import SharedFlag
 from greenworker.base.shared_times import SharedTimes
 from greenworker.base.tree_memory import TreeMemory
+from greenworker.control.node import Children
 from greenworker.control.vitals import project_line
+from greenworker.diagnosis.facts import TaskFacts
+from greenworker.diagnosis.vitals import StateFinding
 from greenworker.errors import GreenworkerError
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Request, Stage
@@ -28,6 +31,7 @@ from greenworker.green.direct_use import watch_direct_use
 from greenworker.integrations.django.release import uses_django
 from greenworker.isolation.children.allowance import ChildAllowance
 from greenworker.isolation.children.fork_server import ForkServer
+from greenworker.isolation.children.plan import has_child_per_slot, plan_children
 from greenworker.isolation.placement.choices import globals_versions
 from greenworker.isolation.placement.decisions import Setup
 from greenworker.isolation.placement.footprints import RunningCode
@@ -37,7 +41,7 @@ from greenworker.isolation.placement.verdict_file import VerdictFile, from_rows
 from greenworker.isolation.placement.verdicts import Cause, Verdict
 from greenworker.pool.base import Pool
 from greenworker.scheduling.stats import Statistics
-from greenworker.settings.baseline import MAX_PREFORK_CONCURRENCY, Baseline, has_fixed_concurrency, has_one_slot
+from greenworker.settings.baseline import Baseline, has_fixed_concurrency, has_one_slot
 from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import AUTO, GREEN, PROCESS
@@ -60,11 +64,16 @@ if TYPE_CHECKING:  # imported where they are used, because a worker with only gr
 logger = logging.getLogger(__name__)
 
 TOPIC = "verdicts"  # in the LearnedStore
-CHILDREN_PER_CPU = 4
 KEPT_CHILDREN = 1  # beside green tasks
 MIN_SPREAD_CPUS = 1.5  # with a smaller quota, children would mostly get the event loop throttled
-CONNECTION_SHARE = 0.75  # of [worker] database_connections that children may take by default
 UNSEEN = (Cause.NEW, Cause.BEGINS_GREEN, Cause.RUNS_OTHER_TASKS)  # not worth listing until the name has run
+# The maps by task name in ``inspect isolation --json``, and the field of TaskFacts that each has
+RELEASED_MAPS = {
+    "tasks": "reason",
+    "hangs": "hangs_at",
+    "typical_runs": "typical_run",
+    **{key: key for key in ("outlook", "cpu_seconds", "wait_seconds", "child_runs", "refreshes")},
+}
 
 
 class Isolation:
@@ -95,10 +104,16 @@ class Isolation:
         # Projects assign GPUs and ports by the index, so children get the ones that they would have in prefork.
         children_come_first = baseline.is_prefork and self.needs_server and settings.task.isolation != GREEN
         self.own_index = baseline.processes if children_come_first else 0
-        self._has_child_per_slot = _has_child_per_slot(settings, baseline)
-        self._prefork_children = _prefork_children(settings, baseline)
+        self._has_child_per_slot = has_child_per_slot(settings, baseline)
+        self._plan = plan_children(
+            settings,
+            baseline,
+            cores=cpu_count(),
+            uses_django=uses_django(),
+            starts_in_children=self._starts_in_children,
+        )
         if not self.in_worker and not has_fixed_concurrency(settings):
-            slots = self._prefork_children or _max_children(settings)
+            slots = self._plan.most
             if isinstance(settings.worker.concurrency, AutoSlots) and settings.worker.children is None:
                 slots = AutoSlots(slots)
             elif settings.worker.children is None:  # the threads pool has a smaller default
@@ -303,12 +318,6 @@ class Isolation:
         is_watched = worker.watch_shared_state or hazard.expression.startswith(("os.environ", WORKING_DIRECTORY))
         return not is_watched or is_cleared(hazard.expression, worker.shared_places)
 
-    def _describe(self, hazard: Hazard) -> dict[str, Any]:
-        """``is_isolated`` means that ``isolation = process`` was chosen for the task, and is not only the default."""
-        is_isolated = self.modes.get(hazard.task) == PROCESS and has_own_isolation(self._app, hazard.task)
-        row = {key: getattr(hazard, key) for key in ("task", "expression", "text", "is_firm", "needs_restart")}
-        return {**row, "fix": hazard.cure, "is_isolated": is_isolated}
-
     def _first_children(self) -> int:
         if self._is_like_prefork:
             return max(1, self._kept_children())
@@ -376,28 +385,26 @@ class Isolation:
         from greenworker.isolation.children.limits import ChildLimits
         from greenworker.isolation.children.sizes import ChildSizes
 
-        settings = self.settings
-        baseline = _baseline_children(settings, self._baseline)
-        limits = partial(ChildLimits, baseline=baseline)
-        children = _max_children(settings)
-        if settings.worker.children is not None:
-            return limits(lambda: children, None)
-        if self._has_child_per_slot:
-            return limits(lambda: pool.size, None)  # which autoscaling and pool_grow change
-        cpus = _share(cpu_count(), settings)
-        if self._baseline.is_prefork:
-            # A real project's child takes 50 MiB or more, and a host that ran prefork may not have that to spare.
-            limits = partial(limits, sizes=ChildSizes(baseline), keeps_to_baseline=not self._baseline.is_given)
-        if not (self._prefork_children or self._starts_in_children):
-            return limits(lambda: children, cpus)
+        plan = self._plan
+        allowance = None if plan.assured is None else self._allowance(plan.assured)
+
+        def children() -> int:
+            if allowance is not None:
+                return allowance.children()
+            return pool.size if plan.follows_slots else plan.most
+
+        # A real project's child takes 50 MiB or more, and a host that ran prefork may not have that to spare.
+        watches_sizes = self._baseline.is_prefork and plan.computing is not None
+        sizes = ChildSizes(plan.baseline) if watches_sizes else None
+        return ChildLimits(children, plan.computing, allowance, plan.baseline, sizes, plan.keeps_to_baseline)
+
+    def _allowance(self, assured: int) -> ChildAllowance:
         memory = TreeMemory(os.getpid())
-        budget = _memory_budget(settings)
-        if settings.worker_name:  # all named workers share one budget
+        budget = _memory_budget(self.settings)
+        if self.settings.worker_name:  # all named workers share one budget
             memory = TreeMemory(os.getppid())
-            budget = settings.worker.memory_budget or default_memory_budget()
-        least = min(cpus, baseline, children) if self._starts_in_children else children
-        allowance = ChildAllowance(least, self._prefork_children or children, budget, self.child_count, memory)
-        return limits(allowance.children, cpus, allowance)
+            budget = self.settings.worker.memory_budget or default_memory_budget()
+        return ChildAllowance(assured, self._plan.most, budget, self.child_count, memory)
 
     def watch_gevent_use(self, notify: Callable[[], None]) -> None:
         """Call ``notify`` whenever the project's code uses gevent or eventlet in this process, if that matters."""
@@ -405,47 +412,110 @@ class Isolation:
             watch_direct_use(self.settings.worker.pool, self.project.task_modules, notify)
 
     def child_connections(self) -> int:
-        """Return how many of ``database_connections`` the children take. Those that ``-c`` adds bring their own."""
-        if self._prefork_children:
-            return min(self.child_count(), _share(_connection_share(self.settings), self.settings))
-        return self.child_count()
+        """Return how many of ``database_connections`` the children take."""
+        return min(self.child_count(), self._plan.shared_connections or self.child_count())
 
     def child_count(self) -> int:
         """Return the number of child processes."""
         return 0 if self._gate is None else self._gate.child_count()
 
-    def info(self) -> dict[str, Any]:
-        """Return the children, the verdicts and the findings, as JSON-compatible data."""
-        no_children = {"children": [], "busy": 0, "waiting": 0}
+    def children(self) -> Children:
+        """Return the child processes."""
+        if self._gate is None:
+            return Children([], 0, 0, None)
+        allowance = self._gate.placement.limits.allowance
+        gate = self._gate.info()
+        return Children(
+            gate["children"], gate["busy"], gate["waiting"], None if allowance is None else allowance.fitting
+        )
+
+    def shared_state(self) -> list[StateFinding]:
+        """Return the findings of the examination."""
         hazards = [] if self._shared_state is None else self._shared_state.hazards.all()
-        known = {name: each for name, each in self._profiles.items() if _is_worth_listing(each)}
-        reasons = {}
-        computing = []
-        if self._gate is not None:
-            candidates = self._gate.placement.candidates
-            reasons = {name: candidates.reason(each) for name, each in known.items()}
-            computing = [name for name, each in known.items() if not each.is_green and candidates.computes(each)]
-        in_children = {name: each.in_children for name, each in known.items() if not each.is_green}
-        examined = Counter({name: each.examination.passed for name, each in known.items()})
-        allowance = self._gate and self._gate.placement.limits.allowance
-        typical = {name: each.typical_run for name, each in known.items()}
-        return (no_children if self._gate is None else self._gate.info()) | {
+        return [
+            StateFinding(
+                task=each.task,
+                expression=each.expression,
+                text=each.text,
+                fix=each.cure,
+                is_firm=each.is_firm,
+                needs_restart=each.needs_restart,
+                is_isolated=self.modes.get(each.task) == PROCESS and has_own_isolation(self._app, each.task),
+            )
+            for each in hazards
+        ]
+
+    def tasks(self) -> dict[str, TaskFacts]:
+        """Return the task names of which something is known: where each runs, and what has been found in it."""
+        watched = Counter() if self.watch is None else self.watch.runs()
+        shares: dict[str, dict[str, bool]] = defaultdict(dict)
+        for each in self.shared_state():
+            shares[each.task][each.expression] = each.is_firm
+        refreshes = self._refreshes or {}
+        listed = {name: each for name, each in self._profiles.items() if _is_worth_listing(each)}
+        tasks = {}
+        for name in dict.fromkeys([*listed, *watched, *shares, *refreshes]):
+            facts = TaskFacts(watched_runs=watched[name], shares=shares[name], refreshes=refreshes.get(name))
+            tasks[name] = self._with_verdict(facts, listed[name]) if name in listed else facts
+        return tasks
+
+    def _with_verdict(self, facts: TaskFacts, profile: Profile) -> TaskFacts:
+        assert self._gate is not None
+        candidates = self._gate.placement.candidates
+        verdict = profile.verdict
+        typical = profile.typical_run
+        facts = replace(
+            facts,
+            place=verdict.place.value,
+            cause=verdict.cause.value,
+            place_reason=candidates.reason(profile),
+            retry_at=verdict.retry_at,
+            uses_gevent=verdict.cause is Cause.USES_GEVENT,
+            hangs_at=None if profile.hang is None else profile.hang.line,
+            watched_runs=0 if self.watch is None else (facts.watched_runs or 0) + profile.examination.passed,
+            typical_run=[typical.cpu, typical.waited] if typical.cpu else None,
+        )
+        if profile.is_green:
+            return facts
+        runs = profile.in_children
+        facts = replace(
+            facts,
+            in_children=True,
+            reason=facts.place_reason,
+            child_runs=runs.started,
+            examined_runs=profile.examination.progress,
+            computes=candidates.computes(profile),
+        )
+        if not runs.cpu:
+            return facts
+        outlook = candidates.outlook(profile).value if self.modes[profile.name] == PROCESS else None
+        return replace(facts, cpu_seconds=round(runs.cpu, 4), wait_seconds=round(runs.waited, 4), outlook=outlook)
+
+    def info(self) -> dict[str, Any]:
+        """Return the same as the methods above, in the released format of ``inspect isolation --json``."""
+        children = self.children()
+        tasks = self.tasks()
+        by_field = {
+            key: {name: getattr(task, field) for name, task in tasks.items() if getattr(task, field) is not None}
+            for key, field in RELEASED_MAPS.items()
+        }
+        placed = {name: task for name, task in tasks.items() if task.place is not None}
+        return {
+            **by_field,
             **self._child_numbers(),
-            "computing": computing,
-            "examined_runs": {name: each.examination.progress for name, each in known.items() if not each.is_green},
-            "verdicts": {name: each.verdict.describe() | {"reason": reasons[name]} for name, each in known.items()},
-            "outlook": self._outlook(),
-            "tasks": {name: reasons[name] for name in in_children},
-            "cpu_seconds": {name: round(runs.cpu, 4) for name, runs in in_children.items() if runs.cpu},
-            "wait_seconds": {name: round(runs.waited, 4) for name, runs in in_children.items() if runs.cpu},
-            "typical_runs": {name: [run.cpu, run.waited] for name, run in typical.items() if run.cpu},
-            "fitting_children": allowance and allowance.fitting,
-            "refreshes": self._refreshes or {},
-            "child_runs": {name: runs.started for name, runs in in_children.items()},
-            "hangs": {name: each.hang.line for name, each in known.items() if each.hang is not None},
-            "use_gevent": [name for name, each in known.items() if each.verdict.cause is Cause.USES_GEVENT],
-            "shared_state": [self._describe(hazard) for hazard in hazards],
-            "watched_runs": {} if self.watch is None else dict(self.watch.runs() + examined),
+            "children": children.pids,
+            "busy": children.busy,
+            "waiting": children.waiting,
+            "fitting_children": children.fitting,
+            "computing": [name for name, task in tasks.items() if task.computes],
+            "use_gevent": [name for name, task in tasks.items() if task.uses_gevent],
+            "examined_runs": {name: task.examined_runs for name, task in tasks.items() if task.in_children},
+            "watched_runs": {name: task.watched_runs for name, task in tasks.items() if task.watched_runs},
+            "verdicts": {
+                name: self._profiles[name].verdict.describe() | {"reason": task.place_reason}
+                for name, task in placed.items()
+            },
+            "shared_state": [asdict(each) for each in self.shared_state()],
         }
 
     def _child_numbers(self) -> dict[str, int]:
@@ -461,13 +531,6 @@ class Isolation:
             "max_children": min(total, limits.baseline + self._gate.extra_children),
             "usual_children": min(total, limits.baseline),
         }
-
-    def _outlook(self) -> dict[str, str]:
-        if self._gate is None:
-            return {}
-        candidates = self._gate.placement.candidates
-        measured = [each for each in self._profiles.values() if each.in_children.cpu]
-        return {each.name: candidates.outlook(each).value for each in measured if self.modes[each.name] == PROCESS}
 
     def check_children(self) -> None:
         """Raise GreenworkerError if all tasks run in children, and none can start."""
@@ -522,56 +585,6 @@ def _has_batches(app: App) -> bool:
     return any(hasattr(getattr(task, "celery", None), "flush_every") for task in app.tasks.values())
 
 
-def _has_child_per_slot(settings: Settings, baseline: Baseline) -> bool:
-    if settings.task.isolation != PROCESS or not has_fixed_concurrency(settings):
-        return False
-    return baseline.is_prefork_sized or _has_explicit_processes(settings)
-
-
-def _has_explicit_processes(settings: Settings) -> bool:
-    """Return whether ``isolation = process`` has been set, so that even a large concurrency is meant for processes."""
-    is_implied = settings.celery_pool is not None and not settings.origin("task", "isolation").is_set_by_operator
-    return settings.task.isolation == PROCESS and not is_implied
-
-
-def _baseline_children(settings: Settings, baseline: Baseline) -> int:
-    """Return how many children may run at once, however large they are and however much they compute."""
-    if _has_explicit_processes(settings):
-        return baseline.concurrency
-    if baseline.is_prefork:
-        return baseline.processes
-    if baseline.is_prefork_sized and settings.worker.min_concurrency is not None:
-        return baseline.concurrency
-    return _share(cpu_count(), settings)
-
-
-def _max_children(settings: Settings) -> int:
-    default = CHILDREN_PER_CPU * cpu_count()
-    if uses_django():  # each child may hold a connection
-        default = min(default, _connection_share(settings))
-    return _share(settings.worker.children or default, settings)
-
-
-def _prefork_children(settings: Settings, baseline: Baseline) -> int:
-    """Return the number of children that the baseline allows, or 0 if that does not raise the default."""
-    worker = settings.worker
-    if worker.children is not None or _has_child_per_slot(settings, baseline):
-        return 0
-    children = baseline.concurrency if baseline.is_prefork_sized else _baseline_children(settings, baseline)
-    if baseline.is_prefork and baseline.is_given and settings.task.isolation == AUTO:  # a larger -c gets no fewer
-        children = max(children, min(baseline.concurrency, _share(MAX_PREFORK_CONCURRENCY, settings)))
-    if uses_django() and not settings.origin("worker", "database_connections").is_default:
-        children = min(children, _share(_connection_share(settings), settings))
-    return children if children > _max_children(settings) else 0
-
-
-def _connection_share(settings: Settings) -> int:
-    return int(CONNECTION_SHARE * settings.worker.database_connections)
-
-
 def _memory_budget(settings: Settings) -> int:
-    return _share(settings.worker.memory_budget or default_memory_budget(), settings)
-
-
-def _share(total: int, settings: Settings) -> int:
-    return max(1, total // (settings.worker.processes or 1))
+    """Return this process's share of the budget."""
+    return max(1, (settings.worker.memory_budget or default_memory_budget()) // (settings.worker.processes or 1))

@@ -137,7 +137,7 @@ def test_the_mail_limit_is_named_and_its_section_works_for_any_name(shop):
         finding = held(shop, f"how many connections {host} accepts")
         wait_until(lambda: service.calls > 20, 60.0)
         report = shop.run_with_workers("doctor", "--timeout", "3s", "--write", "next.ini").stdout
-        assert f"but only {cpu_count()} connect to {host} at once" in report
+        assert f"but each worker lets only {cpu_count()} connect to {host}" in " ".join(report.split())
         assert "everything is a comment" in report
         assert service.peak <= cpu_count()
 
@@ -157,6 +157,19 @@ def test_the_mail_limit_is_named_and_its_section_works_for_any_name(shop):
         for command in "pause_task", "resume_task":
             done = shop.run("control", command, EMAIL, "--timeout", "10s")
             assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_mail_limit_is_named_before_the_concurrency_becomes_automatic(shop):
+    service = Service(seconds=0.2, is_mail=True)
+    with service.running() as host:
+        start(shop, "--isolation", "process", "-c", "2")
+        send(shop, EMAIL, host, 60)
+        wait_until(lambda: service.calls >= 40, 90.0)
+        report = shop.run_with_workers("doctor", "--timeout", "3s", "--write", "next.ini").stdout
+    sentences = " ".join(report.split())
+    assert f"but each worker lets only 2 connect to {host} unless it has a max_running" in sentences
+    assert "At present, a fixed concurrency lets a worker process run only 2 tasks at once." in sentences
+    assert "Each worker runs only 2 at once" in (shop.scene.folder / "next.ini").read_text()
 
 
 def test_without_a_limit_store_the_advice_on_mail_is_a_flag(open_scene):

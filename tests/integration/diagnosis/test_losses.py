@@ -6,11 +6,13 @@ import re
 import shlex
 import subprocess
 import sys
+from dataclasses import fields
 
 import pytest
 
 from benchmarks.services import Service
 from greenworker.base.resources import cpu_count
+from greenworker.diagnosis.vitals import NodeVitals, TaskVitals
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -199,3 +201,23 @@ def test_a_memory_budget_with_room_for_too_few_children_is_reported(shop):
     assert f"allows {cpu_count()} of the {4 * cpu_count()} children" in wait_for_value(
         lambda: warnings(doctor(shop), "isolation")
     )
+
+
+@pytest.mark.parametrize("isolation", ["auto", "green"])
+def test_a_receiver_that_fails_in_every_run_is_reported(shop, isolation):
+    start(shop, "--isolation", isolation)
+    run_all(shop, *[("audited",)] * 12)
+    report = doctor(shop)
+    assert warnings(report, "receivers").startswith(
+        "A signal's receiver has failed 12 time(s) in 12 runs, which went on without it: audit raised RuntimeError"
+    )
+    assert not warnings(report)
+
+
+def test_the_records_have_a_field_for_all_that_a_worker_reports(shop):
+    """``read`` ignores unknown keys, so a misspelled one would silently leave its field at the default."""
+    start(shop)
+    run_all(shop, ("purge",))
+    reply = shop.scene.client.control.inspect(NODE, 20.0).vitals()
+    assert reply.keys() == {field.name for field in fields(NodeVitals)}
+    assert reply["tasks"]["shop.purge"].keys() == {field.name for field in fields(TaskVitals)}
