@@ -1,6 +1,7 @@
 """The rare cases of what ``doctor`` concludes from bad runs, and of what ``--write`` proposes."""
 
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -10,6 +11,7 @@ from greenworker.diagnosis.facts import Setup
 from greenworker.diagnosis.losses import check_locks, check_losses
 from greenworker.diagnosis.model import max_running
 from greenworker.diagnosis.tasks import summarize_tasks
+from greenworker.diagnosis.vitals import NodeVitals
 from greenworker.isolation.placement.failures import REFUSAL, Symptom
 from greenworker.scheduling.tally import Bursts, RunTally
 from tests.support.diagnosis import summary, with_facts
@@ -206,3 +208,8 @@ def test_a_service_gets_the_file_as_a_drop_in():
     )
     assert install.startswith("sudo install -D -m 644 '/srv/my shop/next.ini' /etc/greenworker/shop.ini.d/doctor-2")
     assert reload == "sudo systemctl reload greenworker@shop"
+
+
+def test_a_starved_worker_keeps_its_concurrency_and_the_file_says_why():
+    found = replace(with_facts({"setup": SETUP}), vitals={"a": NodeVitals(cpu_wait=0.9)})
+    assert "stays as it is, because a worker lacks CPU time." in as_ini(propose(found, [], []), found)
