@@ -138,7 +138,10 @@ def _shared_state_evidence(task: TaskSummary) -> str:
 
 
 def print_time(tasks: Sequence[TaskSummary], flags: str) -> None:
-    """Say where the time goes in the tasks that take the most."""
+    """Say where the time goes, for the task names with the most run time in total.
+
+    ``flags`` make ``greenworker top`` reach the same deployment. Each has a space before it, as in " -C worker.ini".
+    """
     seconds = {task.name: task.costs.seconds for task in tasks if task.costs}
     explained = heapq.nlargest(
         MAX_EXPLAINED, [task for task in tasks if task.limited_by], lambda task: seconds[task.name]

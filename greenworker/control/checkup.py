@@ -68,9 +68,12 @@ def facts(node: Node) -> NodeFacts:
 
 def _setup(node: Node) -> Setup:
     """Describe how the worker was started."""
-    worker, baseline = node.settings.worker, baseline_of(node.settings)
+    worker = node.settings.worker
+    baseline = baseline_of(node.settings)
+    # With -c 1 or one task for each child, the project probably relies on having a process to itself.
     needs_process = has_one_slot(node.settings) or worker.max_tasks_per_child == 1
-    is_below_auto = baseline.concurrency * (worker.processes or 1) < WorkerSettings().concurrency
+    auto_maximum = WorkerSettings().concurrency
+    is_below_auto = baseline.concurrency * (worker.processes or 1) < auto_maximum
     given = shown_values(node.settings, with_defaults=False)
     default_file = os.environ.get(CONFIG_VARIABLE) or node.app.config_file
     return Setup(
@@ -95,8 +98,11 @@ def _setup(node: Node) -> Setup:
 def mask_arguments(arguments: Sequence[str]) -> Iterator[str]:
     """Yield the words of a command line without its secrets."""
     secret_flags = {flag for row in ROWS if row.secret and not row.key.endswith("url") for flag in row.flags}
-    for last, word in pairwise(["", *arguments]):
-        flag, equals, value = word.partition("=") if word.startswith("--") and "=" in word else (last, "", word)
+    for previous, word in pairwise(["", *arguments]):
+        if word.startswith("--") and "=" in word:
+            flag, equals, value = word.partition("=")
+        else:  # The word may be the value of the previous one.
+            flag, equals, value = previous, "", word
         if flag in secret_flags or SECRET_FLAG.fullmatch(flag):
             value = MASK
         elif has_password(value):
@@ -136,13 +142,18 @@ def _database_connections(node: Node) -> int:
 
 
 def _tasks(node: Node, names: Sequence[str]) -> dict[str, TaskFacts]:
-    """Describe the tasks that have run most often. ``Isolation.tasks`` has filled in where they run."""
+    """Return the facts of the task names that have run most often, at most MAX_TASKS of them.
+
+    Each begins with what ``Isolation.tasks`` (``worker/isolation``) knows: where the name runs, and what its
+    examination has found. This adds its settings, its runs, how it has blocked the event loop, and its limits.
+    """
     placed: Mapping[str, TaskFacts] = node.vitals.isolation.tasks()
     modes = isolation_modes(node.app)
+    # Runs are watched for shared state only in a Celery project (which has a ``celery_pool``) that is not all green.
     may_be_watched = node.settings.celery_pool is not None and set(modes.values()) != {GREEN}
     runs = node.dispatcher.started
     runtimes = node.history.mean_runtimes()
-    hub = node.loop_watch.snapshot()
+    hub = node.loop_watch.snapshot()  # each task's longest block; "lag" is None if the pool has no event loop
     blocks = {block["task"]: block for block in hub["blocks"]}
     tasks = {}
     for name in sorted(names, key=lambda name: -runs.get(name, 0))[:MAX_TASKS]:
@@ -180,18 +191,24 @@ def _is_short(task: TaskFacts) -> bool | None:
     if task.runtime is None:
         return None
     if task.isolation == PROCESS and task.cpu_seconds is not None:
-        return task.cpu_seconds + (task.wait_seconds or 0.0) < HEAVY  # their sum has no wait for a core
+        # Unlike ``runtime``, this sum leaves out the time for which a child has waited for a core.
+        return task.cpu_seconds + (task.wait_seconds or 0.0) < HEAVY
     return task.runtime < HEAVY
 
 
 def _green_outlook(task: TaskFacts) -> str | None:
-    """Return what ``auto`` would make of a task's blocks, or None if it judges them itself, or they are not known."""
+    """Say whether a task blocks the event loop so much that ``isolation = auto`` would move it to children.
+
+    Return the cause BLOCKS if so, and otherwise MAY_GAIN. Return None if the pool has no event loop, or if the task has
+    ``isolation = auto`` and is not async, because the worker then makes that decision itself.
+    """
     is_judged_by_auto = task.isolation == AUTO and not task.is_async
     if is_judged_by_auto or task.longest_block is None:
         return None
-    may_recur = IMPORTING not in (task.blocks_at or "")
+    may_recur = IMPORTING not in (task.blocks_at or "")  # a block during an import happens only once
     if may_recur and task.has_long_block:
         return Cause.BLOCKS.value
+    # The longest block is left out, because that run may only have loaded a library.
     if blocks_heavily(task.blocked - task.longest_block, task.runs):
         return Cause.BLOCKS.value
     return Cause.MAY_GAIN.value
@@ -204,13 +221,16 @@ def _with_limits(node: Node, name: str, facts: TaskFacts) -> TaskFacts:
         return facts
     own = limits_of(node.app.tasks[name]).max_running
     tally = read(Tally, stats.tally.describe())
+    seconds_under_lock = stats.task.fixed_seconds
+    # If all runs have given up at the lock, both numbers are 0, and this is true as well.
+    is_mostly_locked = seconds_under_lock >= FIXED_SHARE * stats.task.seconds
     return replace(
         facts,
         max_running=None if own is None else MaxRunning(own.count, has_key=own.key.kind != "task"),
         met_limit=_met_limit(node, stats.task, tally),
         login_limit=_login_limit(node, stats.task),
         locks=sorted(stats.task.locks),
-        is_mostly_locked=stats.task.fixed_seconds >= FIXED_SHARE * stats.task.seconds,  # 0 and 0 if all runs gave up
+        is_mostly_locked=is_mostly_locked,
         skips_at_lock=stats.task.skips_at_lock,
         tally=tally,
     )
@@ -225,14 +245,19 @@ def _login_limit(node: Node, task: TaskState) -> Limit | None:
 
 
 def _met_limit(node: Node, task: TaskState, tally: Tally) -> Limit | None:
-    if task.limit is None or task.fixed_service is not None:  # max_running would lift the limit for mail and SSH
+    """Return the runs at once above which a service has refused a name's calls, or its runs have slowed and failed."""
+    if task.limit is None:
         return None
-    for each in task.services:
-        if each.ceiling.learned and not each.refused_account:
-            return Limit(int(each.ceiling.learned / len(each.users)), f"{each.host} has refused calls")
+    if task.fixed_service is not None:  # For mail and SSH, a max_running would lift the worker's own, lower limit.
+        return None
+    for service in task.services:
+        calls_at_once = service.ceiling.learned  # for all the task names that use it
+        if calls_at_once and not service.refused_account:  # A refusal of one account is no limit of the service.
+            return Limit(int(calls_at_once / len(service.users)), f"{service.host} has refused calls")
     limit, cause, reason = node.scheduler.statistics.policy.explain(task, time.monotonic())
-    if task.limit.takes_turns:  # then the baseline is too many as well
+    if task.limit.takes_turns:  # Its runs end one at a time, so even the baseline concurrency is too many.
         limit = min(limit, TAKING_TURNS)
-    # Without failures, "slower" may be a passing state. Refusals do not count, because they have set no ceiling.
+    # A limit that was lowered only because runs got slower may rise again. So it counts only if runs above the baseline
+    # have also failed, and not just by refusals, which the loop above has judged.
     has_failed = tally.bad["above"] > 0 and tally.bad["all"] > tally.refused
     return Limit(limit, reason) if cause == "slower" and has_failed else None

@@ -28,14 +28,16 @@ logger = logging.getLogger(__name__)
 
 # In seconds
 SAMPLE_INTERVAL = 1.5
-REPORT_AFTER = 2.5  # of waiting in every sample. The dashboard asks every ten seconds, and should show it within 15
-LOG_AFTER = 8.0  # quick tasks are examined and up to speed before that
+REPORT_AFTER = 2.5  # for which a name must have waited. It is short because the dashboard asks only every ten seconds
+LOG_AFTER = 8.0  # the same for the log. By then, the holds of quick tasks have ended by themselves
 COUNT_INTERVAL = 10.0
 
 MAX_HOLDS = 20  # in a report
 CAUTIOUS_WAITS = (CHILD, CONNECTION, EXPECTED_MEMORY, LIMIT, LOCK, MEMORY, SLOT)
-FIXED_LIMITS = ("mail", "ssh", "lock")  # these and the next are causes in ``ConcurrencyPolicy.explain``
-GROWING_LIMITS = ("backlog", "unrelated_failures")
+# What has set a name's concurrency limit, as ``ConcurrencyPolicy.explain`` says it
+FIXED_LIMITS = ("mail", "ssh", "lock")
+GROWING_LIMITS = ("backlog", "unrelated_failures")  # it rises with each run that succeeds
+AT_MAXIMUM = "maximum"  # it has reached the worker's number of slots
 SKIPPED_BY_FLAG = (Cause.NEW, Cause.CHANGED, Cause.INCONCLUSIVE)  # --thread-safe makes such a name green
 
 
@@ -57,7 +59,8 @@ class Holds:
         self._timer = timer
         self._isolation = isolation
         self._count = count
-        self._waits: dict[TaskStats, tuple[Wait, float]] = {}  # the latest, and since when the name has been waiting
+        # For each task name: what it waited for in the latest sample, and since when it has waited in every sample
+        self._waits: dict[TaskStats, tuple[Wait, float]] = {}
         self._counts: dict[str, Count] = {}  # by task name; the counting thread replaces it
         self._counted_at = -math.inf
         self._is_counting = False
@@ -65,6 +68,7 @@ class Holds:
         timer.call_later(SAMPLE_INTERVAL, self._sample)
 
     def _sample(self) -> None:
+        """Note what each task name waits for. If any is held, have the backlogs counted, and log the new holds."""
         self._timer.call_later(SAMPLE_INTERVAL, self._sample)
         now = time.monotonic()
         waits = {}
@@ -86,6 +90,7 @@ class Holds:
         self._log_new()
 
     def _wait_of(self, stats: TaskStats, now: float) -> Wait | None:
+        """Return what a name's tasks wait for. With a full prefetch, they may all be waiting on the broker."""
         if stats.waiting:
             return stats.held_by(now)
         may_wait_on_broker = self._node.scheduler.statistics.is_prefetch_full and stats.task.running
@@ -94,7 +99,7 @@ class Holds:
         return None
 
     def _count_backlogs(self, held: Sequence[TaskStats]) -> None:
-        """Count both places at one moment, because a worker that looks ahead moves messages between them."""
+        """Count the tasks on the broker and in the worker at one moment, because messages move between the two."""
         try:
             depths = self._count(sorted({stats.queue for stats in held}))
             self._counts = {
@@ -122,6 +127,7 @@ class Holds:
         return holds[:MAX_HOLDS]
 
     def _find(self, seconds: float) -> Iterator[tuple[TaskStats, str, TaskFacts]]:
+        """Yield each name that has been held for ``seconds``, with the cause of the hold and the name's facts."""
         now = time.monotonic()
         lasting = {stats: wait for stats, (wait, since) in self._waits.items() if now >= since + seconds}
         if not lasting:
@@ -133,7 +139,10 @@ class Holds:
                 yield stats, cause, facts
 
     def _cause(self, stats: TaskStats, wait: Wait, facts: TaskFacts) -> str | None:
-        """Return a key of ADVISERS, or None if a setting, a service or the CPU holds the tasks."""
+        """Return why the worker's caution holds a name, as a key of ADVISERS in ``diagnosis/holds``.
+
+        Return None if its tasks wait for another reason: a setting, a service's limit or the CPU.
+        """
         if wait is CONNECTION:
             return "connections"
         limit_cause = None
@@ -143,34 +152,37 @@ class Holds:
             return limit_cause
         if wait in (MEMORY, EXPECTED_MEMORY):
             return "memory"
-        lacks_child = wait in (CHILD, SLOT) or limit_cause == "maximum"  # there may be a slot for each child
-        is_at_given_concurrency = wait is SLOT and has_fixed_concurrency(self._node.settings)
-        if is_at_given_concurrency or not (lacks_child or limit_cause in GROWING_LIMITS):
+        if wait is SLOT and has_fixed_concurrency(self._node.settings):  # The user has chosen that number.
             return None
-        if facts.in_children:
-            return self._cause_in_children(stats.task.name, facts, lacks_child=lacks_child)
-        return None if lacks_child else "growth"
+        is_worker_full = wait in (CHILD, SLOT) or limit_cause == AT_MAXIMUM
+        is_limit_growing = not is_worker_full and limit_cause in GROWING_LIMITS
+        if facts.in_children and (is_worker_full or is_limit_growing):
+            return self._cause_in_children(stats.task.name, facts, is_limit_growing=is_limit_growing)
+        return "growth" if is_limit_growing else None
 
-    def _cause_in_children(self, name: str, facts: TaskFacts, *, lacks_child: bool) -> str | None:
+    def _cause_in_children(self, name: str, facts: TaskFacts, *, is_limit_growing: bool) -> str | None:
+        """Like ``_cause``, for a name that runs in children, and waits for one or for its limit to grow."""
         if self._computes(name, facts):
             return None
-        verdict = facts.cause
-        if verdict in SKIPPED_BY_FLAG:
+        if facts.cause in SKIPPED_BY_FLAG:
             return "examination"
         children = self._isolation.children()
-        if children.fitting is not None and children.busy >= children.fitting:
+        fills_memory_budget = children.fitting is not None and children.busy >= children.fitting
+        if fills_memory_budget:
             return "memory"
-        if verdict == Cause.SETTING and not lacks_child:
+        has_isolation_process = facts.cause == Cause.SETTING
+        if has_isolation_process and is_limit_growing:
             return "growth"
         settings = self._node.settings
         has_chosen_number = has_fixed_concurrency(settings) or settings.worker.children is not None
-        return None if verdict == Cause.SETTING and has_chosen_number else "children"
+        return None if has_isolation_process and has_chosen_number else "children"
 
     def _computes(self, name: str, facts: TaskFacts) -> bool:
         """Return whether more runs at once would only share the same cores."""
         if facts.cpu_seconds is not None:
             return facts.computes
-        running = [each.child for each in self._node.ledger.at(Stage.RUNNING) if each.name == name]  # none has ended
+        # No run has ended yet, so look at what most of the running ones are doing.
+        running = [each.child for each in self._node.ledger.at(Stage.RUNNING) if each.name == name]
         computing = sum(child.is_computing() for child in running if child is not None)
         return 2 * computing > len(running)
 

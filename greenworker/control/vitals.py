@@ -28,6 +28,7 @@ from greenworker.control.long_runs import LongRuns
 from greenworker.control.node import IsolationView, Node
 from greenworker.diagnosis.memory import MemorySample, find_leak
 from greenworker.diagnosis.stuck import STUCK_AFTER
+from greenworker.diagnosis.vitals import Run
 from greenworker.errors import GreenworkerError
 from greenworker.execution.request import Request, Stage
 from greenworker.green.block_timer import cpu_wait
@@ -39,11 +40,14 @@ logger = logging.getLogger(__name__)
 
 INTERVAL = 15.0  # seconds
 MAX_POINTS = 120  # half an hour
-CPU_POINTS = 4  # over which the CPU share is averaged
-MIN_CPU_PERIOD = 15.0  # seconds; a shorter wait for a core is no shortage
-USUAL_POINTS = 40  # intervals with a success, for which a task's longest run is remembered
-SHORT_TREND, LONG_STEP = 22, 20  # points in which to find a fast leak; and one of how many is kept to find a slow one
-BUSY_RUNS = 1_000  # in an interval; a fast worker may have a backlog, and yet hold no task at a given moment
+CPU_POINTS = 4  # the CPU share is the average of this many intervals
+MIN_CPU_PERIOD = 15.0  # seconds; the wait for a core is averaged over at least this, so a slow start does not count
+USUAL_POINTS = 40  # a task's longest success is remembered for this many intervals in which it has succeeded
+LONG_TASK = 4 * INTERVAL
+FAST_LEAK_POINTS = 22  # the latest memory samples, which are searched for a leak that has just begun
+SLOW_LEAK_STEP = 20  # a second series keeps only one of this many memory samples, and so shows a slow leak
+# A worker that starts this many runs in an interval may have a backlog, even if it holds no task at a given moment.
+BUSY_RUNS = 1_000
 MAIN_THREAD = "self"  # in /proc
 MAX_QUEUES, MAX_TASKS = 100, 500  # in a reply
 MAX_STACK_NAMES, MAX_STACKS = 10, 20  # names whose stacks are read, and stacks of each
@@ -68,6 +72,14 @@ class Sample(NamedTuple):
     backlog: Counter[str]
 
 
+class EndedRuns(NamedTuple):
+    """What the worker's history says about the runs that have ended."""
+
+    counts: Counter[str]  # by queue, since the worker started
+    last_end: dict[str, float]  # by task name, as a Unix time
+    longest: dict[str, float]  # by task name: the seconds of the longest success since the last sample
+
+
 class Vitals:
     """Records a node's history in the timer's thread. Any thread may call ``report``."""
 
@@ -76,12 +88,13 @@ class Vitals:
         self._timer = timer
         self._long_runs = LongRuns(node)
         self._points: deque[Sample] = deque(maxlen=MAX_POINTS)
-        self._recorded_at = time.time()  # of the last point, as of which the next three are
-        self._ended: Counter[str] = Counter()  # by queue
-        self._ended_at: dict[str, float] = {}  # by task name, like the next
+        self._recorded_at = time.time()  # of the last sample
+        self._ended = EndedRuns(Counter(), {}, {})  # as of that time
+        # By task name: the longest success of each interval
         self._longest: defaultdict[str, deque[float]] = defaultdict(lambda: deque(maxlen=USUAL_POINTS))
+        # By "worker" or "children", and by the step: the series keeps one of that many samples
         self._memory: defaultdict[tuple[str, int], deque[MemorySample]] = defaultdict(lambda: deque(maxlen=MAX_POINTS))
-        self._count = 0  # of points
+        self._memory_samples = 0  # taken so far
         self._is_counting = False  # a thread is asking the broker
 
     def start(self, isolation: IsolationView) -> None:
@@ -94,34 +107,42 @@ class Vitals:
     def _record(self) -> None:
         self._timer.call_later(INTERVAL, self._record)
         node, before = self._node, self._points[-1]
-        self._ended, self._ended_at, longest = self._read_history()
+        self._ended = self._read_history()
         self._recorded_at = time.time()
-        self._long_runs.check(longest)
-        for name, seconds in longest.items():
+        self._long_runs.check(self._ended.longest)
+        for name, seconds in self._ended.longest.items():
             self._longest[name].append(seconds)
         backlog = Counter(request.delivery.queue for request in self._waiting())
-        point = _sample(self._taken(self._ended), backlog)
+        point = _sample(self._taken(self._ended.counts), backlog)
         self._points.append(point)
-        is_busy = backlog or node.pool.busy >= node.pool.size or (point.taken - before.taken).total() >= BUSY_RUNS
-        if is_busy and not self._is_counting:
+        new_runs = (point.taken - before.taken).total()
+        may_have_backlog = backlog or node.pool.busy >= node.pool.size or new_runs >= BUSY_RUNS
+        if may_have_backlog and not self._is_counting:
             self._is_counting = True
             threading.Thread(target=self._add_depths, args=(point,), name="vitals", daemon=True).start()
         self._record_memory(dict(node.dispatcher.started))
 
-    def _read_history(self) -> tuple[Counter[str], dict[str, float], dict[str, float]]:
-        """Return the tasks ended so far by queue; and by name, the last end and this interval's longest success."""
-        ended, ended_at, longest = Counter[str](), dict(self._ended_at), dict[str, float]()
-        for _, name, queue, state, _, at, runtime, *_ in self._node.history.ended_since(self._recorded_at):
-            ended[queue] += 1
-            ended_at[name] = max(at, ended_at.get(name, 0.0))
+    def _read_history(self) -> EndedRuns:
+        """Return ``self._ended`` with the runs that have ended since the last sample."""
+        node = self._node
+        in_history: Counter[str] = Counter()
+        last_end = dict(self._ended.last_end)
+        longest: dict[str, float] = {}
+        for _, name, queue, state, _, at, runtime, *_ in node.history.ended_since(self._recorded_at):
+            in_history[queue] += 1
+            last_end[name] = max(at, last_end.get(name, 0.0))
             if state == SUCCESS:
                 longest[name] = max(runtime, longest.get(name, 0.0))
-        # The history has only the latest of a fast worker's runs, which serve as a sample.
-        runs = sum(dict(self._node.dispatcher.started).values()) - self._node.pool.busy - self._ended.total()
-        scale = max(1.0, runs / (ended.total() or 1))
-        return self._ended + Counter({queue: int(count * scale) for queue, count in ended.items()}), ended_at, longest
+        # The history keeps only the latest runs, so that of a fast worker misses some. The dispatcher knows the true
+        # number, which is divided among the queues in the proportions that the history shows.
+        all_ended = sum(dict(node.dispatcher.started).values()) - node.pool.busy
+        newly_ended = all_ended - self._ended.counts.total()
+        scale = max(1.0, newly_ended / (in_history.total() or 1))
+        new_counts = Counter({queue: int(count * scale) for queue, count in in_history.items()})
+        return EndedRuns(self._ended.counts + new_counts, last_end, longest)
 
     def _taken(self, ended: Counter[str]) -> Counter[str]:
+        """Count by queue the tasks that have started so far: those that have ``ended``, and the running ones."""
         return ended + Counter(request.delivery.queue for request in self._node.ledger.at(Stage.RUNNING))
 
     def _add_depths(self, point: Sample) -> None:
@@ -141,25 +162,30 @@ class Vitals:
             return {}
 
     def _record_memory(self, runs: Mapping[str, int]) -> None:
-        node, now = self._node, time.monotonic()
-        running = node.ledger.at(Stage.RUNNING)
-        in_long_task = {each.child.pid for each in running if each.child and now - each.started_at > 4 * INTERVAL}
-        sizes = [0]
-        for pid in set(self.isolation.children().pids) - in_long_task:
-            with suppress(OSError):  # it has just exited
-                sizes.append(resident_bytes(pid))
+        """Sample the memory of the worker and of its largest child, each with the ``runs`` so far of its task names."""
+        now = time.monotonic()
         in_children = self._in_children()
-        theirs = {name: count for name, count in runs.items() if name in in_children}
-        ours = {name: count for name, count in runs.items() if name not in theirs}
+        child_runs = {name: count for name, count in runs.items() if name in in_children}
+        green_runs = {name: count for name, count in runs.items() if name not in in_children}
         samples = {
-            "worker": MemorySample(now, resident_bytes(), len(node.ledger), ours),
-            "children": MemorySample(now, max(sizes), 0, theirs),
+            "worker": MemorySample(now, resident_bytes(), held=len(self._node.ledger), runs=green_runs),
+            "children": MemorySample(now, self._largest_child(now), held=0, runs=child_runs),
         }
         for where, sample in samples.items():
-            for step in 1, LONG_STEP:
-                if self._count % step == 0:
-                    self._memory[where, step].append(sample)
-        self._count += 1
+            self._memory[where, 1].append(sample)
+            if self._memory_samples % SLOW_LEAK_STEP == 0:
+                self._memory[where, SLOW_LEAK_STEP].append(sample)
+        self._memory_samples += 1
+
+    def _largest_child(self, now: float) -> int:
+        """Return its bytes. A child in the middle of a long task is left out, because that may need the memory."""
+        running = self._node.ledger.at(Stage.RUNNING)
+        in_long_task = {each.child.pid for each in running if each.child and now - each.started_at > LONG_TASK}
+        largest = 0
+        for pid in set(self.isolation.children().pids) - in_long_task:
+            with suppress(OSError):  # it has just exited
+                largest = max(largest, resident_bytes(pid))
+        return largest
 
     def _in_children(self) -> set[str]:
         return {name for name, task in self.isolation.tasks().items() if task.in_children}
@@ -167,29 +193,25 @@ class Vitals:
     def report(self) -> dict[str, Any]:
         """Return the vitals as JSON-compatible data, which ``diagnosis/vitals`` describes as NodeVitals."""
         node, now = self._node, time.monotonic()
-        points = list(self._points)[::-1]
-        ended, ended_at, longest = self._read_history()
-        points = points[self._is_counting :] or points  # its depths are still missing
-        taken, earlier = self._taken(ended), points[:CPU_POINTS][-1]
-        queues = {
-            queue: [
-                (round(now - each.time, 1), each.backlog[queue], max(0, taken[queue] - each.taken[queue]))
-                for each in points[: None if points[0].backlog[queue] else CPU_POINTS + 1]
-            ]
-            for queue in self._queues()
-        }
-        wanted_cpu = points[0].cpu + points[0].cpu_wait - earlier.cpu - earlier.cpu_wait
+        points = list(self._points)[::-1]  # the latest first
+        if self._is_counting and len(points) > 1:  # The latest still lacks the messages on the broker.
+            del points[0]
+        ended = self._read_history()
+        taken = self._taken(ended.counts)
+        latest = points[0]
+        earlier = points[:CPU_POINTS][-1]
+        wanted_cpu = (latest.cpu - earlier.cpu) + (latest.cpu_wait - earlier.cpu_wait)
         return {
             "uptime": now - node.started_at,
             "slots": node.pool.size,
             "busy": node.pool.busy,
             "waiting_for_child": self.isolation.children().waiting,
-            "cpu": wanted_cpu / max(points[0].time - earlier.time, INTERVAL),
+            "cpu": wanted_cpu / max(latest.time - earlier.time, INTERVAL),
             "cpu_wait": (cpu_wait(MAIN_THREAD) - earlier.cpu_wait) / max(now - earlier.time, MIN_CPU_PERIOD),
             "spare_cpus": max(0, cpu_count() - (node.settings.worker.processes or 1)),
-            "long_runs": [asdict(run) for run in self._long_runs.check(longest)],
-            "queues": queues,
-            "tasks": self._tasks(ended_at, longest),
+            "long_runs": [asdict(run) for run in self._long_runs.check(ended.longest)],
+            "queues": {queue: _queue_history(queue, points, taken, now) for queue in self._queues()},
+            "tasks": self._tasks(ended),
             "leaks": self._leaks(),
             "shared_state": [asdict(each) for each in self.isolation.shared_state()[:MAX_TASKS]],
             "holds": [asdict(hold) for hold in self._holds.report()],
@@ -227,46 +249,81 @@ class Vitals:
         """Return the requests that are due but have not started."""
         return self._node.ledger.at(Stage.WAITING)
 
-    def _tasks(self, ended_at: Mapping[str, float], longest: Mapping[str, float]) -> dict[str, Any]:
-        """Describe each name. ``age`` is the median of its running tasks, and ``waited`` the longest of the others."""
-        node, now = self._node, time.monotonic()
-        running, waiting = _by_name(node.ledger.at(Stage.RUNNING)), _by_name(self._waiting())
-        names = heapq.nlargest(MAX_TASKS, {*running, *waiting, *ended_at}, key=lambda name: len(running.get(name, ())))
+    def _tasks(self, ended: EndedRuns) -> dict[str, Any]:
+        """Describe the task names that run, wait or have ended, as TaskVitals. Those with the most runs come first."""
+        now = time.monotonic()
+        running = _by_name(self._node.ledger.at(Stage.RUNNING))
+        waiting = _by_name(self._waiting())
+        all_names = {*running, *waiting, *ended.last_end}
+        names = heapq.nlargest(MAX_TASKS, all_names, key=lambda name: len(running.get(name, ())))
         in_children = self._in_children()
         tasks = {}
         for rank, name in enumerate(names):
-            runs, others = sorted(running[name], key=lambda request: request.started_at), waiting[name]
-            wait = node.scheduler.waits_for(others[0]) if others else None
+            may_read_stacks = rank < MAX_STACK_NAMES  # which is slow
+            last_end = ended.last_end.get(name)
             tasks[name] = {
-                "running": len(runs),
-                "age": now - runs[len(runs) // 2].started_at if runs else 0.0,
-                "id": runs[0].id if runs else None,
-                "oldest": _oldest(runs[0], now) if runs else None,
-                "time_limit": (runs[0].soft_time_limit or runs[0].time_limit) if runs else None,
+                **_describe_running(running[name], now, may_read_stacks=may_read_stacks),
+                **self._describe_waiting(waiting[name], now),
                 "in_children": name in in_children,
-                "waiting": Counter(request.delivery.queue for request in others),
-                "waited": now - min((request.received_at for request in others), default=now),
-                "held_by": wait and wait.reason,
-                "ended_ago": time.time() - ended_at[name] if name in ended_at else None,
-                "usual": max(
-                    [*self._longest.get(name, ()), *([longest[name]] if name in longest else [])], default=None
-                ),
-                **_where(runs[:MAX_STACKS] if rank < MAX_STACK_NAMES else ()),
+                "ended_ago": None if last_end is None else time.time() - last_end,
+                "usual": self._longest_success(name, ended),
             }
         return tasks
 
+    def _describe_waiting(self, requests: Sequence[Request], now: float) -> dict[str, Any]:
+        wait = self._node.scheduler.waits_for(requests[0]) if requests else None
+        return {
+            "waiting": Counter(request.delivery.queue for request in requests),
+            "waited": now - min((request.received_at for request in requests), default=now),
+            "held_by": None if wait is None else wait.reason,
+        }
+
+    def _longest_success(self, name: str, ended: EndedRuns) -> float | None:
+        seconds = list(self._longest.get(name, ()))
+        if name in ended.longest:
+            seconds.append(ended.longest[name])
+        return max(seconds, default=None)
+
     def _leaks(self) -> dict[str, Any]:
-        """Return the growth of the worker and of its largest child, unless a limit already contains it."""
-        worker, leaks = self._node.settings.worker, {}
+        """Return the growth of the worker and of its largest child, unless a setting restarts that process in time."""
+        worker = self._node.settings.worker
         limits = {"worker": worker.max_memory, "children": worker.max_memory_per_child or worker.max_tasks_per_child}
-        for (where, step), samples in list(self._memory.items()):
-            recent = list(samples)
-            leak = find_leak(recent)
-            if leak is None and step == 1:
-                leak = find_leak(recent[-SHORT_TREND:])
+        leaks = {}
+        for (where, step), series in list(self._memory.items()):
+            samples = list(series)
+            leak = find_leak(samples)
+            has_every_sample = step == 1
+            if leak is None and has_every_sample:
+                leak = find_leak(samples[-FAST_LEAK_POINTS:])
             if leak is not None and not limits[where]:
                 leaks[where] = asdict(leak)
         return leaks
+
+
+def _queue_history(queue: str, points: Sequence[Sample], taken: Counter[str], now: float) -> list[tuple[float, ...]]:
+    """Return the fields of a queue's Points, the latest first. Without a backlog, the last minute is enough."""
+    if not points[0].backlog[queue]:
+        points = points[: CPU_POINTS + 1]
+    return [
+        (round(now - each.time, 1), each.backlog[queue], max(0, taken[queue] - each.taken[queue])) for each in points
+    ]
+
+
+def _describe_running(requests: Sequence[Request], now: float, *, may_read_stacks: bool) -> dict[str, Any]:
+    """Describe the running tasks of one name: the oldest, and the typical one, which has the median age."""
+    if not requests:
+        return {"running": 0, "age": 0.0, "id": None, "oldest": None, "time_limit": None, **_where(())}
+    runs = sorted(requests, key=lambda request: request.started_at)
+    oldest = runs[0]
+    median = runs[len(runs) // 2]
+    return {
+        "running": len(runs),
+        "age": now - median.started_at,
+        "id": oldest.id,
+        "oldest": _oldest(oldest, now),
+        "time_limit": oldest.soft_time_limit or oldest.time_limit,
+        **_where(runs[:MAX_STACKS] if may_read_stacks else ()),
+    }
 
 
 def _sample(taken: Counter[str], backlog: Counter[str]) -> Sample:
@@ -287,22 +344,38 @@ def _oldest(request: Request, now: float) -> dict[str, Any]:
 
 
 def _where(requests: Sequence[Request]) -> dict[str, str | None]:
-    """Return what at least half of these running tasks wait for, if that is known, and the commonest line."""
-    seen: Counter[tuple[str | None, str | None]] = Counter()
-    for request in requests:
-        stack = locations(request)
-        causes = (cause for cause, paths in _WAITS.items() if any(paths.search(each[0]) for each in stack))
-        is_computing = request.child is not None and request.child.is_computing()
-        seen["cpu" if is_computing else next(causes, None), project_line(stack)] += 1
-    if not seen:
+    """Return the line at which most of these running tasks are, and what they wait for if at least half agree."""
+    places = Counter(_place_of(request) for request in requests)
+    if not places:
         return {"waits_for": None, "line": None}
-    (cause, line), _ = max(seen.items(), key=lambda item: (item[1], item[0][0] is not None))
-    share = sum(count for (each, _), count in seen.items() if each == cause) / seen.total()
-    return {"waits_for": cause if share >= 0.5 else None, "line": line}
+    # Of two places that are equally common, prefer one whose wait is known.
+    commonest = max(places, key=lambda place: (places[place], place.waits_for is not None))
+    agreeing = sum(count for place, count in places.items() if place.waits_for == commonest.waits_for)
+    return {"waits_for": commonest.waits_for if 2 * agreeing >= places.total() else None, "line": commonest.line}
+
+
+def _place_of(request: Request) -> Run:
+    """Return where a running task is, and whether it waits for the "cpu", a "pool" or the "database"."""
+    stack = locations(request)
+    line = project_line(stack)
+    if request.child is not None and request.child.is_computing():
+        return Run(waits_for="cpu", line=line)
+    for wait, pattern in _WAITS.items():
+        if any(pattern.search(path) for path, _, _ in stack):
+            return Run(waits_for=wait, line=line)
+    return Run(line=line)
 
 
 def project_line(stack: Sequence[Location]) -> str | None:
-    """Return the innermost line of the project's code or, if that is installed like a library, the task's own."""
-    own = [each for each in stack if not any(part in each[0] for part in _NOT_THE_PROJECT)]
-    own = own or [each for each in reversed(stack) if not any(part in each[0] for part in _NOT_THE_TASK)]
-    return "{}:{} ({})".format(*own[0]) if own else None
+    """Return the innermost line of the project's code. ``stack`` has the innermost frame first.
+
+    A project that is installed in site-packages looks like a library. Then return the outermost line that belongs to
+    neither greenworker nor Celery, which is in the task's function.
+    """
+    for path, line, function in stack:
+        if not any(part in path for part in _NOT_THE_PROJECT):
+            return f"{path}:{line} ({function})"
+    for path, line, function in reversed(stack):
+        if not any(part in path for part in _NOT_THE_TASK):
+            return f"{path}:{line} ({function})"
+    return None

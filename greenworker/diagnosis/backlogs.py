@@ -21,7 +21,7 @@ GROWTH_PERIOD = 2 * MINUTE  # in which to look for growth
 MIN_GROWTH = 1.05
 LONG_WAIT = 5 * MINUTE
 LONG_DRAIN = 10 * MINUTE
-PATIENT_RUNS = 5  # a task is not late before this many of its queue's could have run in a row
+PATIENT_RUNS = 5  # a queue is late only if its oldest task has waited this many times its slowest task's run time
 CPU_BOUND = 0.8  # of one CPU
 
 # What the side queues of timed limits and of ``fair`` add to a task's name

@@ -29,7 +29,11 @@ class Tally:
 
 @record
 class Limit:
-    """A number of runs at once that a ``reason`` has imposed, or the "mail" or "ssh" server (``cause``) at ``host``."""
+    """A limit on a task name's runs at once.
+
+    As ``TaskFacts.met_limit``, the worker has found it out, and ``reason`` says how. As ``TaskFacts.login_limit``, it
+    applies because the task connects to the server ``host``, and ``cause`` is "mail" or "ssh".
+    """
 
     limit: int = 0
     reason: str = ""
@@ -69,8 +73,9 @@ class TaskFacts:
     refreshes: str | None = None  # a sentence on the global that it refreshes for other tasks
     hangs_at: str | None = None
 
-    # Its examination. ``shares`` says for each shared expression whether the finding is firm.
-    watched_runs: int | None = None  # None if this node examines no task
+    # Its examination. ``shares`` has each expression that its runs share, such as "client.api_key", and whether that
+    # finding is *firm*: the change cannot be meant for other tasks, so this task may move to another process.
+    watched_runs: int | None = None  # None unless it is a Celery project with tasks that are not green
     examined_runs: int = 0  # in the present examination
     shares: Mapping[str, bool] = field(default_factory=dict)
 
@@ -80,9 +85,9 @@ class TaskFacts:
     is_short: bool | None = None  # too short to block heavily, whatever it does
     tally: Tally | None = None
     child_runs: int | None = None
-    cpu_seconds: float | None = None  # of an average run in a child, like the next
-    wait_seconds: float | None = None
-    typical_run: Sequence[float] | None = None  # those two for a warm run
+    cpu_seconds: float | None = None  # of an average run in a child
+    wait_seconds: float | None = None  # of an average run in a child
+    typical_run: Sequence[float] | None = None  # [CPU seconds, seconds of waiting] of a warm run in a child
     computes: bool = False  # too much to gain from more runs at once
 
     # How it has blocked the event loop
@@ -96,7 +101,7 @@ class TaskFacts:
     login_limit: Limit | None = None
     locks: Sequence[str] = ()  # in Redis
     is_mostly_locked: bool = False
-    skips_at_lock: bool = False
+    skips_at_lock: bool = False  # it holds its lock for longer than other runs wait for it, so they give up
 
 
 @record
@@ -127,8 +132,8 @@ class ErrorGroup:
     name: str = ""
     state: str = ""
     exception: str | None = None
-    error: str = ""  # of the latest, like the next
-    at: float = 0.0
+    error: str = ""  # the message of the latest
+    at: float = 0.0  # the Unix time of the latest
     streak: int = 0  # since the task's last success
     ids: Sequence[str] = ()
 

@@ -30,7 +30,9 @@ from greenworker.isolation.placement.verdicts import Cause
 
 NOTABLE_SHARE = 0.01  # of a name's runs; fewer bad ones appear only in the doctor's table
 MORE_OFTEN = 2  # times
-MIN_EXPECTED = 2  # the bad runs that the other side would have had at the same rate, for a comparison to count
+# Two conditions are compared only if the worse one has had this many bad runs, and the better one has had enough runs
+# that it would also have had this many if it failed at the same rate.
+MIN_EXPECTED = 2
 ONE_LOCK = "If each customer has a lock of its own, write max_running = 1 per argument NAME, which names the customer"
 RETRY_AT_LOCK = "if the task does not retry such runs, add retries or give the lock a longer timeout"
 LOCK_ERROR = re.compile(r"Lock(?![a-z])")  # as in LockError and LockTimeout, but not in AccountLocked
@@ -111,7 +113,10 @@ class Losses:
 
     @property
     def lock(self) -> str | None:
-        """The one Redis lock under which its runs do most of their work, if any. Only then is one at a time no loss."""
+        """The task's Redis lock, if it uses only one and does most of its work under it. Otherwise None.
+
+        The runs of such a task already take turns, so a limit of one at a time costs no throughput.
+        """
         return min(self.locks) if self.is_mostly_locked and len(self.locks) == 1 else None
 
     def describe(self, *conditions: str) -> str:

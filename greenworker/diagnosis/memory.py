@@ -12,10 +12,13 @@ from greenworker.diagnosis.model import MAX_NAMES, WARNING, Deployment, Finding,
 from greenworker.diagnosis.vitals import Leak
 
 MIN_PERIOD = 5 * MINUTE
-PARTS = 5  # of a period; the lowest use must rise from each to the next
+PARTS = 5  # the samples are split into this many parts; the lowest memory use must rise from each part to the next
 MIN_GROWTH_BYTES = 50 * MIB
-MIN_GROWTH = 1.2
-CLOSE_FIT = 0.98  # of the best; tasks that run in a fixed proportion cannot be told apart
+MIN_GROWTH = 1.2  # times
+FEW_TASKS = 10
+# A task is also named if its runs explain the growth at least this well, relative to the likeliest task. Tasks that
+# always run in the same proportion explain it equally well, and cannot be told apart.
+CLOSE_FIT = 0.98
 
 
 class MemorySample(NamedTuple):
@@ -39,6 +42,7 @@ def find_leak(samples: Sequence[MemorySample]) -> Leak | None:
 
 
 def _keeps_growing(samples: Sequence[MemorySample]) -> bool:
+    """Compare the lowest memory use (the *floor*) in successive parts of the samples, so that peaks do not count."""
     count = len(samples)
     parts = [samples[count * part // PARTS : count * (part + 1) // PARTS] for part in range(PARTS)]
     floors = [min(each.size for each in part) for part in parts]
@@ -46,7 +50,8 @@ def _keeps_growing(samples: Sequence[MemorySample]) -> bool:
     growth = floors[-1] - floors[0]
     is_notable = growth >= MIN_GROWTH_BYTES and floors[-1] >= MIN_GROWTH * floors[0]
     is_steady = all(later - earlier >= growth / (2 * PARTS) for earlier, later in pairwise(floors))
-    holds_more_tasks = held[-1] > MIN_GROWTH * max(held[:2]) + 10
+    held_at_first = max(held[:2])
+    holds_more_tasks = held[-1] > MIN_GROWTH * held_at_first + FEW_TASKS  # They would explain the growth.
     return is_notable and is_steady and not holds_more_tasks
 
 
@@ -56,7 +61,9 @@ def _likeliest_tasks(samples: Sequence[MemorySample]) -> list[str]:
     fits = {}
     for name in samples[-1].runs:
         runs = [later.runs.get(name, 0) - earlier.runs.get(name, 0) for earlier, later in pairwise(samples)]
-        if sum(map(bool, runs)) >= PARTS:  # otherwise one long task may simply need the memory
+        intervals_with_runs = sum(count > 0 for count in runs)
+        if intervals_with_runs >= PARTS:  # With fewer, one long task may simply need the memory.
+            # This is the cosine similarity of the two series, times a factor that is the same for all names.
             fits[name] = sum(step * each for step, each in zip(steps, runs, strict=True)) / math.hypot(*runs)
     best = sorted((name for name in fits if fits[name] > 0), key=lambda name: -fits[name])
     return [name for name in best[:MAX_NAMES] if fits[name] >= CLOSE_FIT * fits[best[0]]]

@@ -121,8 +121,10 @@ class Deployment:
     paused_tasks: Sequence[PausedTask] = ()
     max_running: Mapping[str, int] = field(default_factory=dict)  # by task, as set by remote control
 
-    # By queue and then by task: the messages in a sample, those that wait for a limit, and the seconds that a rate per
-    # key needs for the longest backlog of one key
+    # These three are by queue, and then by task.
+    # samples: how many messages in a sample of the queue belong to the task
+    # limited: how many of its messages wait for a limit
+    # rate_delays: with a rate limit per key, the seconds until the key with the longest backlog has worked it off
     samples: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     limited: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     rate_delays: Mapping[str, Mapping[str, float]] = field(default_factory=dict)

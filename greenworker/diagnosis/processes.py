@@ -47,7 +47,7 @@ class SupervisorStatus:
 def check_processes(status: SupervisorStatus) -> Iterator[Finding]:
     for process in status.processes:
         yield from _check_process(process, status)
-    is_explained = any(each.blocked_for or each.idle_because for each in status.processes)
+    is_explained = any(each.blocked_for or each.idle_because for each in status.processes)  # by the findings above
     if status.why and not is_explained:
         level = PROBLEM if status.state == "ready" else WARNING
         yield Finding(level, "processes", f"No process is consuming: {status.why}", kind="idle")
@@ -64,12 +64,15 @@ def check_processes(status: SupervisorStatus) -> Iterator[Finding]:
 
 def _check_process(process: ProcessStatus, status: SupervisorStatus) -> Iterator[Finding]:
     name = process.name
-    should_consume = status.why or process.state == "ready"  # in a reload, another process does
+    # During a reload, an old or a new process is idle on purpose. That matters only if no other one consumes.
+    is_none_consuming = bool(status.why)
+    should_consume = is_none_consuming or process.state == "ready"
     if process.blocked_for:
         yield _blocked(process)
     elif process.idle_because and should_consume:
         yield Finding(PROBLEM, "processes", f"{name} is not consuming: {process.idle_because}", "", "idle", name)
-    if process.last_end.startswith("by ") and status.time - process.started_at < RECENT:
+    was_killed = process.last_end.startswith("by ")  # as in "by SIGKILL"
+    if was_killed and status.time - process.started_at < RECENT:
         text = f"The previous process of {name} was killed {process.last_end}"
         yield Finding(WARNING, "processes", text, "", "killed", name)
 

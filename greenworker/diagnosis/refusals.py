@@ -43,7 +43,11 @@ class Hosts(NamedTuple):
 
 
 def _group_hosts(nodes: Iterable[Mapping[str, Refusals]]) -> Iterator[Hosts]:
-    """Give each service a group of its own, and put together the many hosts that the same tasks call."""
+    """Group the hosts in the nodes' reports, for one finding each.
+
+    A service that its tasks always call is a group by itself. Customers' hosts, such as the targets of webhooks, form
+    one group if the same tasks call them.
+    """
     reports: dict[str, list[Refusals]] = defaultdict(list)
     for by_host in nodes:
         for host, report in by_host.items():
@@ -53,10 +57,11 @@ def _group_hosts(nodes: Iterable[Mapping[str, Refusals]]) -> Iterator[Hosts]:
         callers = frozenset(task for report in reports[host] for task in (*report.tasks, *report.runs))
         by_callers[callers].append(host)
     for hosts in by_callers.values():
-        many = [host for host in hosts if len(hosts) > MAX_NAMES or Hosts([host], reports[host]).are_customers]
-        if many:
-            yield Hosts(many, [report for host in many for report in reports[host]])
-        yield from (Hosts([host], reports[host]) for host in hosts if host not in many)
+        are_many = len(hosts) > MAX_NAMES
+        customers = [host for host in hosts if are_many or Hosts([host], reports[host]).are_customers]
+        if customers:
+            yield Hosts(customers, [report for host in customers for report in reports[host]])
+        yield from (Hosts([host], reports[host]) for host in hosts if host not in customers)
 
 
 def check_outages(found: Deployment) -> Iterator[Finding]:
@@ -100,16 +105,18 @@ def _with_store(found: Deployment, sections: str) -> str:
 
 
 def check_failing_hosts(found: Deployment) -> Iterator[Finding]:
-    """Report them all in one finding, because a crawler has hundreds."""
+    """Report all hosts whose last call has failed in one finding, because a crawler has hundreds."""
     reports = [node.failing_hosts for node in found.unstarved.values()]
     worst = {name: host for report in reports for name, host in report.worst.items()}
     calls: Counter[str] = Counter()
     for report in reports:
         calls.update({name: host.calls for name, host in report.worst.items()})
-    count = max([len(worst), *(report.count for report in reports)])  # workers share most of their hosts
+    # The workers mostly call the same hosts, so adding up their counts would give too many.
+    count = max([len(worst), *(report.count for report in reports)])
     down = {host for node in found.vitals.values() for host in node.outages}
-    is_reported = worst.keys() <= down and count <= len(down)  # by ``check_outages``
-    if is_reported or max(count, *calls.values()) < MIN_FAILURES:
+    are_all_outages = worst.keys() <= down and count <= len(down)  # ``check_outages`` reports those
+    is_notable = count >= MIN_FAILURES or any(number >= MIN_FAILURES for number in calls.values())
+    if are_all_outages or not is_notable:
         return
     is_exact = len(reports) == 1 and reports[0].is_complete
     callers = {task for host in worst.values() for task in host.tasks}
@@ -141,7 +148,10 @@ def check_refusals(found: Deployment) -> Iterator[Finding]:
 
 
 def _limit_advice(found: Deployment, hosts: Hosts, tasks: Sequence[str]) -> tuple[str, Sections]:
-    """Return the rest of the advice, and sections that divide what the service has accepted among the tasks."""
+    """Return the text that continues RETRY, and any sections for ``doctor --write``.
+
+    The sections divide the rate or the concurrency that the service has accepted among the ``tasks``.
+    """
     if hosts.are_customers:
         return ". Most runs call other hosts, so do not limit the whole task", {}
     share = HEADROOM / len(tasks)
@@ -154,7 +164,8 @@ def _limit_advice(found: Deployment, hosts: Hosts, tasks: Sequence[str]) -> tupl
     at_once = sum(report.at_once for report in hosts.reports)
     if not at_once:
         return ". No limit would help: the service also refuses with few calls at once", {}
-    if all(report.bursts is not None and report.bursts < MIN_BURSTS for report in hosts.reports):
+    has_refused_only_once = all(report.bursts is not None and report.bursts < MIN_BURSTS for report in hosts.reports)
+    if has_refused_only_once:
         return f". {ONE_BURST}", {}
     limits = {section_for("limit", task): max_running(int(share * at_once)) for task in tasks}
     text = _with_store(found, format_sections(limits))

@@ -84,9 +84,13 @@ def _has_our_beat_stopped(entries: Sequence[ScheduleEntry], now: float) -> bool:
 
 
 def _check_other_beat(found: Deployment, entries: Sequence[ScheduleEntry]) -> Iterator[Finding]:
-    """Check the tasks that only a beat like Celery's can be sending."""
+    """Check the periodic tasks that greenworker's beat does not send.
+
+    Another beat, such as Celery's, may send them. The only evidence of that is the runs that workers have seen.
+    """
     missed = [entry for entry in entries if entry.overdue]
-    # One task that is on time shows that a beat runs. The missed ones may then have run on a node that has left.
+    # If even one task is on time, some beat is running. A task that seems missed may then have run on a node that has
+    # since stopped, so the finding is only UNKNOWN.
     is_any_sent = any(entry.seen and not entry.overdue for entry in entries)
     has_no_sign_of_beat = bool(entries) and not is_any_sent
     if missed and has_no_sign_of_beat and _sees_every_run(found):

@@ -85,6 +85,10 @@ def _check_eviction_policy(role: str, health: ServerHealth) -> Finding:
 
 
 def _check_room(role: str, health: ServerHealth, *, has_just_evicted: bool) -> Iterator[Finding]:
+    """Report signs that the "broker" or "backend" (``role``) is running out of memory or disk space.
+
+    These are its alarms, whatever keeps PostgreSQL from removing deleted rows (``old_snapshot``), and evicted keys.
+    """
     for alarm in health.alarms or ():
         text = f"The {role} has a {alarm} alarm, and may accept nothing new"
         fix = ALARM_FIXES.get((_product(health), alarm), f"free {alarm} space on its machine")

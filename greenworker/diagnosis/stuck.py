@@ -14,7 +14,7 @@ from greenworker.diagnosis.vitals import LongRun, NodeVitals, Run, TaskVitals
 STUCK_AFTER = MINUTE
 FIRST_RUN_LIMIT = 5 * MINUTE  # until then, a task that has never succeeded may simply be a long one
 USUAL_FACTOR = 2  # times a task's longest recent success
-HANGING_FACTOR = 10  # the same, for a single run that keeps nothing from starting
+HANGING_FACTOR = 10  # times that success, before a single run is reported even if no task waits for it
 MIN_WAIT = 5.0  # seconds; any task waits for a moment
 LIMITS = {"limit", "memory", "pool", "database"}  # what a task can wait for that only a finished run frees
 MORE_CPU = "raise the CPU limit, or move other programs off this machine. More tasks at once cannot help"
@@ -39,7 +39,11 @@ def check_cpu(found: Deployment) -> Iterator[Finding]:
 
 
 def check_stuck(found: Deployment) -> Iterator[Finding]:
-    """Report each node's first shortage that hanging tasks cause, and then the oldest run of each other task name."""
+    """Report the runs that seem to hang, on each node that has enough CPU time.
+
+    First look for overdue runs that fill all slots, all children or a task's limit while other tasks wait, and report
+    at most one such case for each node. Then check the oldest run of each task name that this finding is not about.
+    """
     for node_name, node in found.unstarved.items():
         findings = (_check_shortage(found, node_name, shortage) for shortage in _shortages(found, node))
         stuck = next(filter(None, findings), None)
@@ -51,6 +55,7 @@ def check_stuck(found: Deployment) -> Iterator[Finding]:
 
 
 def _shortages(found: Deployment, node: NodeVitals) -> Iterator[Shortage]:
+    """Yield what a node has run out of: slots, children, or the limit of a task name."""
     if node.is_full:
         queued = sum(queue.depth for queue in found.queues if queue.name in node.queues)
         yield Shortage(f"All {node.slots:,} slot(s) are busy", node.tasks, queued)
@@ -73,10 +78,11 @@ def _check_shortage(found: Deployment, node: str, shortage: Shortage) -> Finding
         return None
     levels = {name: level_of(task, task.typical, found.usual(name)) for name, task in tasks.items() if task.running}
     running = sum(task.running for task in tasks.values())
-    overdue = {name: tasks[name].running for name in levels if levels[name] == PROBLEM}
-    is_certain = sum(overdue.values()) > running / 2
-    if not is_certain:
-        overdue = {name: tasks[name].running for name in levels if levels[name] is not None}
+    # These two count the running tasks by name.
+    surely_overdue = {name: tasks[name].running for name in levels if levels[name] == PROBLEM}
+    perhaps_overdue = {name: tasks[name].running for name in levels if levels[name] is not None}
+    is_certain = sum(surely_overdue.values()) > running / 2
+    overdue = surely_overdue if is_certain else perhaps_overdue
     if sum(overdue.values()) <= running / 2:
         return None
     name = max(overdue, key=lambda name: overdue[name])
@@ -94,6 +100,11 @@ def _check_shortage(found: Deployment, node: str, shortage: Shortage) -> Finding
 
 
 def _check_oldest(node: str, name: str, task: TaskVitals, usual: float | None) -> Iterator[Finding]:
+    """Warn if a task name's oldest run seems to hang. ``usual`` is the seconds of its longest recent success, if any.
+
+    The run must be overdue, which ``level_of`` calls PROBLEM, and have lasted HANGING_FACTOR times ``usual``. The
+    finding is only a warning, because this does not check whether the run keeps other tasks from starting.
+    """
     run = task.oldest or task.typical  # older workers describe only the latter
     if level_of(task, run, usual) != PROBLEM or run.age < HANGING_FACTOR * (usual or 0.0):
         return
@@ -105,7 +116,10 @@ def _check_oldest(node: str, name: str, task: TaskVitals, usual: float | None) -
 
 
 def level_of(task: TaskVitals, run: Run, usual: float | None) -> str | None:
-    """Return PROBLEM if a run is overdue, UNKNOWN if it may be, and otherwise None."""
+    """Return PROBLEM if a run is overdue, UNKNOWN if it may be, and otherwise None.
+
+    ``usual`` is the seconds of the task's longest recent success, or None if it has had none.
+    """
     if usual is not None:
         return PROBLEM if run.age >= max(STUCK_AFTER, USUAL_FACTOR * usual) else None
     if run.age < STUCK_AFTER:

@@ -108,8 +108,15 @@ def has_moved(task: TaskFacts) -> bool:
 
 
 def _combine(reports: Sequence[TaskFacts]) -> TaskFacts:
+    """Merge the nodes' facts on one task name.
+
+    The report that shows the most harm supplies the fields, except that ``runs`` and ``watched_runs`` are added up, and
+    ``shares`` has the expressions of all nodes. An expression is firm if it is firm on any node (True sorts last).
+    """
+
     def severity(task: TaskFacts) -> tuple[float, ...]:
         is_harmful = bool(task.uses) or task.outlook == Cause.BLOCKS
+        # If the nodes have different isolation settings, prefer the setting under which the task has run most.
         runs_alike = sum(each.runs for each in reports if each.isolation == task.isolation)
         return bool(task.hangs_at), has_moved(task), is_harmful, runs_alike, task.longest_block or 0, task.runs
 
@@ -145,7 +152,7 @@ def _good_runs(facts: TaskFacts, losses: Losses, costs: CostSummary | None) -> i
 
 def _proven_behavior(task: TaskFacts, losses: Losses) -> Judgement | None:
     """Return what the worker has found out for certain, if anything."""
-    if losses.sign:
+    if losses.sign:  # an error in a green run suggests that its runs share a client
         return Judgement(FAILS_GREEN, PROCESS)
     if task.uses_gevent:
         return Judgement("uses gevent", GREEN)
@@ -153,6 +160,7 @@ def _proven_behavior(task: TaskFacts, losses: Losses) -> Judgement | None:
         return BY_CAUSE[task.cause]
     if task.hangs_at:
         return Judgement("has hung", PROCESS)
+    # ``uses`` is what the task's code starts processes with, such as "multiprocessing.Pool".
     return Judgement(STARTS_PROCESSES, PROCESS) if task.uses else None
 
 
@@ -193,7 +201,7 @@ def _safe_isolation(task: TaskFacts, suits: str) -> str:
     """Correct the isolation that ``suits`` a task's behavior by what is known about its shared state."""
     if suits == PROCESS or any(task.shares.values()):
         return PROCESS
-    if task.isolation == AUTO:  # with green, the worker could no longer move it
+    if task.isolation == AUTO:  # do not advise isolation = green: the worker could then no longer move it to children
         return AUTO
     if task.shares or task.refreshes:  # it may refresh a value for the other tasks, and then has to stay with them
         return PROCESS if task.isolation == PROCESS else UNKNOWN

@@ -36,11 +36,11 @@ class TaskVitals:
     waits_for: str | None = None
     line: str | None = None
     oldest: Run | None = None
-    id: str | None = None  # of the oldest run, like the next
-    time_limit: float = 0.0
+    id: str | None = None  # of the oldest run
+    time_limit: float = 0.0  # of the oldest run: its soft time limit if it has one, and otherwise its hard one
     in_children: bool = False
     waiting: Mapping[str, int] = field(default_factory=dict)  # by queue: the tasks that are due, but have not started
-    waited: float = 0.0  # the longest of those
+    waited: float = 0.0  # the longest time since the worker received one of those waiting tasks
     held_by: str | None = None  # what they wait for: see scheduling/waits
     ended_ago: float | None = None
     usual: float | None = None  # its longest recent success
@@ -67,9 +67,9 @@ class Hold:
     worker: str = ""  # the name of the section [worker NAME]
     processes: int = 1
     baseline: int = 0
-    is_fixed: bool = False
-    has_minimum: bool = False
-    has_children_limit: bool = False
+    is_fixed: bool = False  # a number of slots or a range for autoscaling is set
+    has_minimum: bool = False  # [worker] min_concurrency is set
+    has_children_limit: bool = False  # [worker] children is set
     has_limit_store: bool = True
     database_connections: int = 0
     memory_budget: int = 0

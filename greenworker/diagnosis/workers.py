@@ -101,6 +101,7 @@ def check_drivers(found: Deployment) -> Iterator[Finding]:
 
 
 def check_integrations(found: Deployment) -> Iterator[Finding]:
+    """List the active and the disabled integrations, and warn of those that do not fit the installed library."""
     from greenworker.integrations.registry import ACTIVE, DECLINED, DISABLED  # imported lazily, as above
 
     states = sorted({pair for node in found.facts.values() for pair in node.integrations.items()})
@@ -109,6 +110,7 @@ def check_integrations(found: Deployment) -> Iterator[Finding]:
             yield Finding(OK, "integrations", f"{wanted.capitalize()}: {', '.join(names)}")
     for name, state in states:
         if state == DECLINED and name in INTEGRATIONS:  # a newer worker may have others
+            # ``loss`` says what happens without the integration. After a colon, it may say what the user can do.
             loss, _, fix = INTEGRATIONS[name].loss.partition(": ")
             text = f"The {name} integration does not fit the installed library. {loss}"
             yield Finding(WARNING, "integrations", text, fix or f"install {INTEGRATIONS[name].tested}")

@@ -30,7 +30,8 @@ class Switches:
     def add(self, listener: Listener, *, first: bool = False) -> None:
         """Call ``listener`` from now on. With ``first``, call it before the others have taken any time."""
         self._listeners = (listener, *self._listeners) if first else (*self._listeners, listener)
-        if self._trace is None or gettrace() is not self._trace:  # a later one need not call ours
+        # If another trace function has been installed on top of ours, it may not call ours. So install a new one.
+        if self._trace is None or gettrace() is not self._trace:
             self._install()
 
     def remove(self, listener: Listener) -> None:
@@ -41,8 +42,10 @@ class Switches:
             self._trace = None
 
     def _install(self) -> None:
+        """Put a trace function in front of the present one, which it calls after the listeners."""
+
         def trace(event: str, greenlets: tuple[Any, Any]) -> None:
-            if trace is self._trace:  # an earlier one of ours may still be in the chain
+            if trace is self._trace:  # Only our latest function calls the listeners, or they would be called twice.
                 for listener in self._listeners:
                     listener(*greenlets)
             if previous is not None:

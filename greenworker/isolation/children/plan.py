@@ -39,6 +39,7 @@ def plan_children(
     if has_child_per_slot(settings, baseline):
         return ChildPlan(worker.slots.maximum, least, follows_slots=True)
 
+    # Otherwise there is a default number, which -c or --min-concurrency may raise.
     connections = _share(int(CONNECTION_SHARE * worker.database_connections), settings)
     default = _share(CHILDREN_PER_CPU * cores, settings)
     wanted = _wanted_by_flags(settings, baseline, least)
@@ -47,9 +48,12 @@ def plan_children(
         if not settings.origin("worker", "database_connections").is_default:
             wanted = min(wanted, connections)
     is_raised = wanted > default
-    assured = default if is_raised else None
     if starts_in_children:
-        assured = min(own_cores, least, default)
+        assured: int | None = min(own_cores, least, default)
+    elif is_raised:  # The children that a flag adds must fit into the memory budget.
+        assured = default
+    else:
+        assured = None
     return ChildPlan(
         most=max(default, wanted),
         baseline=least,
@@ -68,6 +72,15 @@ def has_child_per_slot(settings: Settings, baseline: Baseline) -> bool:
 
 
 def _baseline_children(settings: Settings, baseline: Baseline, cores: int) -> int:
+    """Return ``ChildPlan.baseline``: how many children may run at once, whatever their size and their use of CPU.
+
+    The first case that applies decides:
+
+    * ``isolation = process`` has been set: the baseline concurrency.
+    * Celery would use prefork for this project: as many as prefork would start.
+    * ``--min-concurrency`` is set, and the baseline is small enough to be a number of processes: the baseline.
+    * Otherwise: one for each of this worker process's ``cores``.
+    """
     if _has_explicit_processes(settings):
         return baseline.concurrency
     if baseline.is_prefork:
@@ -79,9 +92,10 @@ def _baseline_children(settings: Settings, baseline: Baseline, cores: int) -> in
 
 def _wanted_by_flags(settings: Settings, baseline: Baseline, least: int) -> int:
     """Return the children that ``-c`` or ``--min-concurrency`` asks for."""
-    if baseline.is_prefork_sized:
+    if baseline.is_prefork_sized:  # The number is small enough to be meant as processes.
         return baseline.concurrency
-    if baseline.is_prefork and baseline.is_given and settings.task.isolation == AUTO:  # a larger -c gets no fewer
+    if baseline.is_prefork and baseline.is_given and settings.task.isolation == AUTO:
+        # A larger number is meant for green threads. It gets as many children as the largest one for processes would.
         return max(least, min(baseline.concurrency, _share(MAX_PREFORK_CONCURRENCY, settings)))
     return least
 

@@ -15,7 +15,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.dispatch import Signal
 
 from greenworker.base.current import CURRENT
-from greenworker.base.observations import Swallowed
+from greenworker.base.observations import ReceiverFailed, Swallowed
 from greenworker.integrations.calls import hooks, logs
 from greenworker.integrations.registry import Registry
 
@@ -73,7 +73,8 @@ def test_a_failing_receiver_of_a_celery_signal_is_no_failure_of_the_task(monkeyp
 
     copy_context().run(task)
     assert "ZeroDivisionError" in caplog.text
-    assert set(seen) == {Swallowed(is_retry=False)}
+    assert [type(each) for each in seen] == [ReceiverFailed, Swallowed]  # only the task's own error is swallowed
+    assert seen[0].text.endswith("<lambda> raised ZeroDivisionError")
 
 
 def test_an_error_while_reporting_fails_no_task_but_a_time_limit_reaches_it(monkeypatch):
