@@ -30,9 +30,11 @@ class LogLock:
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         thread = self._thread_ident()
         if blocking and timeout < 0:
-            while not self._lock.acquire(timeout=CHECK_INTERVAL):
+            wait = 0.0  # at first, or a task would wait again for each of its lines
+            while not self._lock.acquire(timeout=wait):
                 if WAITS_FOR_HUB.get(self._owner) == thread:
                     return True
+                wait = CHECK_INTERVAL
         elif not self._lock.acquire(blocking, timeout):
             return False
         self._owner = thread
