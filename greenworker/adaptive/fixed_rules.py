@@ -25,6 +25,7 @@ class FixedUse:
     service: Service | None = None  # the last one
     seconds: float = 0.0
     lock_wait: float = 0.0  # seconds
+    lock_seconds: float = 0.0  # the part of ``seconds`` under a lock
 
 
 class FixedRules:
@@ -60,6 +61,7 @@ class FixedRules:
             self.assign(task, task.fixed_service)  # this lifts the limit of a lock, but not that of a server
             return
         use.lock_wait += seen.waited
+        use.lock_seconds += seen.held
         self._add_time(task, use, seen.lock, seen.held, now - started_at)
 
     def _add_time(self, task: TaskState, use: FixedUse, host: str, seconds: float, age: float) -> None:
@@ -86,6 +88,7 @@ class FixedRules:
             weight = 1.0
         task.seconds += weight * (seconds - task.seconds)
         task.fixed_seconds += weight * (min(use.seconds, seconds) - task.fixed_seconds)
+        task.lock_seconds += weight * (min(use.lock_seconds, seconds) - task.lock_seconds)
 
     def _needs_limit(self, task: TaskState) -> bool:
         if task.ended <= self._cold_runs:  # any use counts until its share is known

@@ -106,6 +106,7 @@ class TaskState:
         self.calling_share = 0.0  # of its recent runs
         self.hosts_per_run = 1.0  # of an average run with calls, like the next
         self.calling_seconds = 0.0
+        self.lock_seconds = 0.0  # the part of ``fixed_seconds`` under a Redis lock
         self.fixed_seconds = 0.0  # of an average run, like the next
         self.seconds = 0.0
         self.measured_end_at = -math.inf  # when memory was last measured right after one of its runs

@@ -65,6 +65,7 @@ def propose(found: Deployment, tasks: Sequence[TaskSummary], findings: Sequence[
 
 
 def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Proposal]:
+    """Propose the concurrency and the processes for [worker], or say why the concurrency stays as it is."""
     workers = setups(found)
     setup = workers[0]
     if setup.name or len({(each.baseline, each.may_grow, each.processes) for each in workers}) > 1:
@@ -81,6 +82,8 @@ def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Pro
     baseline = setup.baseline * (setup.processes or 1)
     if setup.is_fixed:
         yield _free_concurrency(setup, baseline)
+    # A task of which ``per_core`` runs fill a core computes for 1 / per_core of its time. From that follows how many
+    # runs of the present mix of tasks fill a core, and so how many processes WANTED_GAIN times the baseline needs.
     cpu_seconds = sum(seconds / per_core for seconds, per_core in waiting)
     per_core = sum(seconds for seconds, _ in waiting) / cpu_seconds
     processes = min(setup.cores, baseline, math.ceil(WANTED_GAIN * baseline / per_core))
@@ -90,6 +93,11 @@ def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Pro
 
 
 def _free_concurrency(setup: Setup, baseline: int) -> Proposal:
+    """Propose to turn a fixed concurrency into the minimum of ``concurrency = auto``.
+
+    With ``--thread-safe``, only make a remark. The advice in ``diagnosis/holds`` pairs that flag with a ``-c`` of as
+    many calls as the service takes, so that number is meant as an upper limit.
+    """
     if setup.is_thread_safe:
         return Proposal("worker", {}, "The concurrency stays as it is, because it is what your service takes")
     seen = (
@@ -189,6 +197,7 @@ def _present_values(proposal: Proposal, found: Deployment) -> tuple[dict[str, st
 
 
 def _section_values(setup: Setup, header: str) -> dict[str, str]:
+    # Split each "SECTION.key" at its last dot, because a section's pattern may have dots. [::2] leaves out that dot.
     settings = {name.rpartition(".")[::2]: value for name, value in setup.task_settings.items()}
     return {key: value for (section, key), value in settings.items() if section == header}
 
@@ -201,6 +210,7 @@ def command_line(setup: Setup, proposals: Sequence[Proposal], path: str) -> str:
         parser.add_argument(*row.flags)
     parser.add_argument("-C", "--config", action="append")
     given, kept = parser.parse_known_args(setup.arguments)
+    # This is how a systemd service starts its worker. It takes the file as a drop-in, so its command stays the same.
     if kept == ["worker"] and given.config and Path(given.config[-1]).parent == SERVICE_DIRECTORY:
         return _service_commands(Path(given.config[-1]), path)
     files = [word for file in (*(given.config or setup.default_files), path) for word in ("-C", file)]

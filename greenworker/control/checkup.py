@@ -97,6 +97,7 @@ def _setup(node: Node) -> Setup:
 
 def mask_arguments(arguments: Sequence[str]) -> Iterator[str]:
     """Yield the words of a command line without its secrets."""
+    # URL flags are left out here, because ``mask_url`` below hides only their secret parts.
     secret_flags = {flag for row in ROWS if row.secret and not row.key.endswith("url") for flag in row.flags}
     for previous, word in pairwise(["", *arguments]):
         if word.startswith("--") and "=" in word:
@@ -221,11 +222,11 @@ def _with_limits(node: Node, name: str, facts: TaskFacts) -> TaskFacts:
         return facts
     own = limits_of(node.app.tasks[name]).max_running
     tally = read(Tally, stats.tally.describe())
-    seconds_under_lock = stats.task.fixed_seconds
     # If all runs have given up at the lock, both numbers are 0, and this is true as well.
-    is_mostly_locked = seconds_under_lock >= FIXED_SHARE * stats.task.seconds
+    is_mostly_locked = stats.task.lock_seconds >= FIXED_SHARE * stats.task.seconds
     return replace(
         facts,
+        # A key of the kind "task" means that the limit is for the whole task name, and is not divided by a key.
         max_running=None if own is None else MaxRunning(own.count, has_key=own.key.kind != "task"),
         met_limit=_met_limit(node, stats.task, tally),
         login_limit=_login_limit(node, stats.task),

@@ -40,7 +40,7 @@ logger = logging.getLogger(__name__)
 
 INTERVAL = 15.0  # seconds
 MAX_POINTS = 120  # half an hour
-CPU_POINTS = 4  # the CPU share is the average of this many intervals
+CPU_POINTS = 4  # the CPU share is averaged between the first and the last of this many samples
 MIN_CPU_PERIOD = 15.0  # seconds; the wait for a core is averaged over at least this, so a slow start does not count
 USUAL_POINTS = 40  # a task's longest success is remembered for this many intervals in which it has succeeded
 LONG_TASK = 4 * INTERVAL
@@ -105,6 +105,11 @@ class Vitals:
         self._timer.call_later(INTERVAL, self._record)
 
     def _record(self) -> None:
+        """Take a sample of the runs, the backlog and the memory, and schedule the next.
+
+        The sample's backlog at first has only the tasks that wait in the worker. If more may wait on the broker, a
+        thread adds them to it afterwards, so that a slow broker does not hold up the timer.
+        """
         self._timer.call_later(INTERVAL, self._record)
         node, before = self._node, self._points[-1]
         self._ended = self._read_history()

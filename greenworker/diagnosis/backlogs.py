@@ -119,6 +119,10 @@ def _lasting_drain_time(found: Deployment, queue: str, history: Sequence[Point],
 
 
 def _is_late(found: Deployment, queue: str, tasks: Mapping[str, int], age: float, backlog: int) -> bool:
+    """Return whether the oldest task has waited too long, given its ``age`` and how long the queue's tasks run.
+
+    A small backlog does not count if more tasks than that have started during this wait, because it will soon be gone.
+    """
     run_times = [found.usual(name) or task.age for name in tasks for task in found.task_vitals(name)]
     if age <= max(LONG_WAIT, PATIENT_RUNS * max(run_times, default=0.0)):
         return False
@@ -163,6 +167,8 @@ def _parked_drain_time(found: Deployment, queue: str, parked: Mapping[str, int])
         work += count * min((task.usual for task in tasks if task.usual), default=0.0)
         running += sum(task.running for task in tasks)
         is_rate_limited |= any(task.held_by == "rate" for task in tasks)
+    # The runs in progress show how many the limit allows at once. With a rate limit, or with nothing running, go by how
+    # many tasks the whole queue has started in the last minute.
     if running and not is_rate_limited:
         return work / running
     taken = _taken(found, queue, MIN_PERIOD)

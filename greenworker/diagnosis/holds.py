@@ -60,6 +60,7 @@ def describe_hold(holds: Sequence[Hold]) -> Finding:
 def _examination(hold: Hold) -> Advice:
     calls = _calls(hold)
     restart = "restart the worker with:\n--thread-safe"
+    # Unless the user has fixed the concurrency, also advise a higher one, so that ``calls`` runs can start at once.
     if not hold.is_fixed and hold.baseline < calls:
         restart = f"{_restart_with(calls)}\n--thread-safe {_concurrency_flag(hold, calls)}"
     return Advice(
@@ -72,6 +73,11 @@ def _examination(hold: Hold) -> Advice:
 
 
 def _children(hold: Hold) -> Advice:
+    """Advise more children: CHILDREN_FACTOR times those in use, but no more than a fixed concurrency has slots.
+
+    ``--min-concurrency`` normally adds children. ``--children`` is needed if a fixed concurrency or ``[worker]
+    children`` overrides that, or if the number is so large that the worker would take it to be meant for green threads.
+    """
     running = max(1, hold.running) * hold.processes
     children = CHILDREN_FACTOR * running
     if hold.is_fixed:
@@ -151,6 +157,7 @@ def _restart_with(calls: int) -> str:
 
 
 def _concurrency_flag(hold: Hold, calls: int) -> str:
+    """Return ``-c``, or the minimum if the worker is a named one or already has a ``min_concurrency``."""
     return _minimum_flag(hold, calls) if hold.has_minimum or hold.worker else f"-c {calls}"
 
 

@@ -129,6 +129,8 @@ class Losses:
 
 
 def check_losses(found: Deployment) -> Iterator[Finding]:
+    # Other rules report some of the same runs, so avoid a second piece of advice. ``check_refusals`` proposes the
+    # [limit] sections in ``limited``, ``check_failing_hosts`` reports the hosts, and ``check_locks`` the lock errors.
     limited = {section for finding in check_refusals(found) for section in finding.sections}
     host_failures = (host for node in found.vitals.values() for host in node.failing_hosts.worst.values())
     with_failing_hosts = {task for host in host_failures if host.calls >= MIN_FAILURES for task in host.tasks}
@@ -232,6 +234,7 @@ def check_locks(found: Deployment) -> Iterator[Finding]:
 
 def _one_at_a_time(group: Sequence[str], names: Sequence[str]) -> Sections:
     """Give the group one shared limit if a pattern matches only its names, and otherwise a limit for each."""
+    # The common suffix is the common prefix of the reversed names. The pattern is PREFIX*SUFFIX.
     suffix = _common_prefix([name[::-1] for name in group])[::-1]
     pattern = f"{pattern_for(_common_prefix(group))}*{pattern_for(suffix)}"
     if matching(names, pattern) == group:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Sequence
 
 from greenworker.diagnosis.model import MAX_NAMES, OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, Queue, listing
@@ -14,11 +15,12 @@ def check_queues(found: Deployment) -> Iterator[Finding]:
         name = queue.name
         if queue.paused:
             text = f"{name} is paused; {queue.depth:,} task(s) wait" if queue.depth else f"{name} is paused"
-            fix = f"greenworker control resume {name}"
+            fix = f"greenworker control resume {shlex.quote(name)}"
             yield Finding(WARNING, "queues", text, fix, "paused", name, ("resume", name))
         if queue.dead:
             text = f"{name} has {queue.dead:,} dead letter(s)"
-            yield Finding(WARNING, "queues", text, f"greenworker dead list -Q {name}", "dead", name, ("dead", name))
+            fix = f"greenworker dead list -Q {shlex.quote(name)}"
+            yield Finding(WARNING, "queues", text, fix, "dead", name, ("dead", name))
     known = {queue.name for queue in found.queues}  # which may be more recent
     yield from check_other_queues([name for name in found.other_queues if name not in known])
     for stray in found.strays:

@@ -77,7 +77,11 @@ def _check_our_beat(entries: Sequence[ScheduleEntry], now: float) -> Iterator[Fi
 
 
 def _has_our_beat_stopped(entries: Sequence[ScheduleEntry], now: float) -> bool:
-    """Return whether it has sent these tasks lately, and no other beat has taken over."""
+    """Return whether it has sent these tasks lately, and no other beat has taken over.
+
+    Call this only if no beat of greenworker is the leader. A run seen well after its task was due then has another
+    sender.
+    """
     ours = [entry for entry in entries if entry.listed and now - (entry.due or now) < STALE_AFTER]
     is_taken_over = any(entry.seen > entry.due + GRACE for entry in ours if entry.seen and entry.due)
     return bool(ours) and not is_taken_over

@@ -130,7 +130,11 @@ def _combine(reports: Sequence[TaskFacts]) -> TaskFacts:
 
 
 def _judge(name: str, facts: TaskFacts, losses: Losses, costs: CostSummary | None) -> TaskSummary:
-    """Judge a task by its facts. Bad runs are no evidence that it is safe, since most of its code may not have run."""
+    """Judge a task by its facts. Bad runs are no evidence that it is safe, since most of its code may not have run.
+
+    First find its behavior and the isolation that suits that, and then correct this isolation for shared state.
+    ``watched_runs`` counts the runs that were checked for shared state, in green threads or in a child.
+    """
     good_runs = _good_runs(facts, losses, costs)
     if facts.watched_runs:
         facts = replace(facts, watched_runs=min(facts.watched_runs, good_runs))

@@ -149,8 +149,8 @@ class NodeVitals:
     slots: int = 0
     busy: int = 0  # slots
     waiting_for_child: int = 0
-    cpu: float = 0.0  # the share of one core that its own process has wanted in the last minute
-    cpu_wait: float = 0.0  # the share of that minute for which it has waited for a core, or for its cgroup's quota
+    cpu: float = 0.0  # the share of one core that its own process has lately wanted
+    cpu_wait: float = 0.0  # the share of the last minute for which it has waited for a core, or for its cgroup's quota
     spare_cpus: int = 0  # beyond one for each worker process
     has_limit_store: bool = True
     queues: Mapping[str, Sequence[Point]] = field(default_factory=dict)

@@ -43,6 +43,7 @@ EXHAUSTED = {
 def check_shared_state(found: Deployment) -> Iterator[Finding]:
     """Report the lines at which tasks change state that they would share in green threads."""
     reports = [report for node in found.vitals.values() for report in node.shared_state]
+    # Sort the reports of each task from mild to grave: not isolated is graver, then firm, then needing a restart.
     reports.sort(key=lambda each: (each.task, not each.is_isolated, each.is_firm, each.needs_restart))
     gravest = {(each.task, each.expression): each for each in reports}  # the last one wins
     for each in gravest.values():
@@ -96,6 +97,7 @@ def check_connections(found: Deployment) -> Iterator[Finding]:
 
 def check_drivers(found: Deployment) -> Iterator[Finding]:
     for driver in sorted({driver for node in found.facts.values() for driver in node.blocking_drivers}):
+        # A worker reports each driver as a sentence of the form "PROBLEM; FIX".
         text, _, fix = driver.partition("; ")
         yield Finding(WARNING, "drivers", text, fix)
 

@@ -172,6 +172,17 @@ def test_the_mail_limit_is_named_before_the_concurrency_becomes_automatic(shop):
     assert "Each worker runs only 2 at once" in (shop.scene.folder / "next.ini").read_text()
 
 
+def test_a_brief_lock_before_a_slow_mail_does_not_limit_the_task_to_one_run(shop):
+    service = Service(seconds=0.2, is_mail=True)
+    with service.running() as host:
+        start(shop)
+        send(shop, "shop.count_and_mail", host, 40)
+        wait_until(lambda: service.calls >= 30, 90.0)
+        report = json.loads(shop.run_with_workers("doctor", "--json", "--timeout", "3s").stdout)
+    assert report["tasks"]["shop.count_and_mail"]["locks"]
+    assert not [each for each in report["findings"] if each["check"] == "locks"]
+
+
 def test_without_a_limit_store_the_advice_on_mail_is_a_flag(open_scene):
     shop = Shop(open_scene("rabbitmq"), "celery")
     (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/holds"))

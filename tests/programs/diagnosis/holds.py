@@ -60,6 +60,14 @@ def sync(host, number):
 
 
 @app.task
+def count_and_mail(host, number):
+    store = redis.Redis.from_url(os.environ["BROKER"])
+    with store, store.lock("counter", timeout=60, blocking_timeout=60, sleep=0.01):
+        store.incr("mails")
+    send_email(host, number)
+
+
+@app.task
 def export(host, number):
     rows = b"x" * (20 << 20)
     call(host)
