@@ -44,7 +44,11 @@ def test_urgent_task_overtakes_backlog(scene: Scene, tmp_path: Path, name: str, 
     scene.run(name, 0.3, str(tmp_path))
     backlog = scene.send(name, 0.02, gate, count=60, priority=6)
     children = isolation_of(scene)["max_children"]
-    wait_until(lambda: set(backlog) <= set(ids_of(scene, "received")), 30)
+
+    def count(event: str) -> int:
+        return len(set(backlog).intersection(ids_of(scene, event)))
+
+    wait_until(lambda: count("received") > count("begin") > 0, 30)  # the rest stays on the broker
     (task,) = scene.send(name, 0.02, gate, **urgent)
     wait_until(lambda: task in ids_of(scene, "received"), 30)
     Path(gate).touch()
