@@ -176,7 +176,11 @@ def as_ini(proposals: Sequence[Proposal], found: Deployment) -> str:
 
 
 def _present_values(proposal: Proposal, found: Deployment) -> tuple[dict[str, str], str]:
-    """Return the section that applies to a proposal's tasks at present, and any reason against replacing it."""
+    """Return the keys and values of the section that now applies to a proposal's tasks, and a doubt or "".
+
+    Only one section applies to a task, so the proposed one would hide it. With a doubt, the values are empty. A
+    proposal for [worker] matches no task, so it gets neither values nor a doubt.
+    """
     kind, _, pattern = proposal.section.partition(" ")
     count = proposal.values.get("max_running")
     present = None
@@ -185,11 +189,14 @@ def _present_values(proposal: Proposal, found: Deployment) -> tuple[dict[str, st
             return {}, "it needs [cluster] store_url, with the URL of a Redis or PostgreSQL server"
         for name in patterns.matching(node.tasks, pattern):
             own = node.tasks[name].max_running
+            # Never raise the task's limit, or replace one that is divided by a key.
             if own and isinstance(count, int) and (own.has_key or own.count < count):
                 return {}, "it would replace the task's present max_running"
             header = f"{kind} {node.tasks[name].sections[kind]}"
             values = _section_values(setup, header)
             is_shared_with_others = values.get("shared") == "yes" and header != proposal.section
+            # One new section cannot stand in for a limit that is shared under another pattern, nor for sections whose
+            # values differ between these tasks or nodes. ``present`` has those of the previous task.
             if is_shared_with_others or present not in (None, values):
                 return {}, "only one section applies to a task: merge it with those that you have"
             present = values

@@ -188,7 +188,10 @@ def _tasks(node: Node, names: Sequence[str]) -> dict[str, TaskFacts]:
 
 
 def _is_short(task: TaskFacts) -> bool | None:
-    """Return whether a typical run is too short to block heavily, whatever it does, or None if none has succeeded."""
+    """Return whether a typical run is too short to block heavily, whatever it does, or None if none has succeeded.
+
+    A task blocks heavily if its average run blocks the event loop for HEAVY seconds or more. A shorter run cannot.
+    """
     if task.runtime is None:
         return None
     if task.isolation == PROCESS and task.cpu_seconds is not None:

@@ -360,7 +360,11 @@ def _where(requests: Sequence[Request]) -> dict[str, str | None]:
 
 
 def _place_of(request: Request) -> Run:
-    """Return where a running task is, and whether it waits for the "cpu", a "pool" or the "database"."""
+    """Return the project's line at which a running task is, and what it is busy with, as ``waits_for``.
+
+    "cpu" means that its child process is computing or waiting for a core, so a green task never gets it. "pool" means
+    that it waits for a free connection, and "database" that it waits for a query.
+    """
     stack = locations(request)
     line = project_line(stack)
     if request.child is not None and request.child.is_computing():

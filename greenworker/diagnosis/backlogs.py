@@ -157,7 +157,11 @@ def _check_parked(found: Deployment, queue: str) -> Iterator[Finding]:
 
 
 def _parked_drain_time(found: Deployment, queue: str, parked: Mapping[str, int]) -> float:
-    """Estimate the seconds that these tasks need, which are counted by name or pattern. Return 0 if it is unknown."""
+    """Estimate the seconds until a queue's parked tasks have all run. Return 0 if it is unknown.
+
+    ``parked`` maps a task name or a pattern to its number of parked tasks. ``work`` is the seconds that they would take
+    one after another. Each node's ``usual`` is its longest recent success, so the smallest overstates a run least.
+    """
     reported = [item for node in found.vitals.values() for item in node.tasks.items()]
     work = 0.0
     running = 0

@@ -94,6 +94,7 @@ def _children(hold: Hold) -> Advice:
 
 
 def _growth(hold: Hold) -> Advice:
+    """Advise on a task whose automatic limit on runs at once is still growing: wait, or set a higher minimum."""
     calls = _calls(hold)
     return Advice(
         "the worker does not know how many your service takes, and allows one more for each run that succeeds",

@@ -198,10 +198,14 @@ def _without_evidence(task: Losses) -> Finding:
         fix = f"{RETRY_AT_LOCK}. Or run fewer at once, with max_running"
         return Finding(WARNING, "losses", task.describe("all"), fix)
     check = "check whether their work was done"
+    # Do not suspect the concurrency if the runs already take turns at a lock, or do not go wrong clearly more often
+    # "above" the baseline concurrency than "within" it.
     if task.lock or not task.is_worse("above", "within"):
         return Finding(WARNING, "losses", task.describe("all"), f"fix the cause, and {check}")
+    # They do go wrong more often above it, but ``fails_under_load`` could not rule out chance. So at most suggest a
+    # limit in the text. Without ``sections``, ``doctor --write`` does not write it.
     fix = f"{check}. {ONE_BURST}"
-    if task.has_failed_repeatedly:
+    if task.bursts["above"] >= MIN_BURSTS:
         fix = (
             f"{check}. Too few runs were at the baseline to tell if the concurrency is to blame. If no outage "
             f"explains the errors, try:\n{format_sections(_limit(task, task.baseline))}"

@@ -188,7 +188,13 @@ def _behavior_in_child(task: TaskFacts) -> Judgement:
 
 
 def _behavior_in_worker(task: TaskFacts) -> Judgement:
-    # A worker of 0.9.0 reports no outlook. It judges a task's blocks only under isolation = auto.
+    """Judge a task that runs in the worker's own process by how it has blocked the event loop.
+
+    ``longest_block`` is None if there is no event loop, and 0 if the task has never blocked it. ``outlook`` is
+    Cause.BLOCKS if it blocks so much that ``isolation = auto`` would move it to children (see ``control/checkup``).
+    """
+    # Under isolation = auto, a task that is not async needs no outlook: the worker itself moves it if it blocks too
+    # much. For any other task, a worker of 0.9.0 reports no outlook, so nothing says whether its blocks matter.
     is_judged = task.outlook is not None or (task.isolation == AUTO and not task.is_async)
     if task.longest_block is None or (task.longest_block and not is_judged):
         return Judgement("not measured", task.isolation)

@@ -19,7 +19,7 @@ class ChildPlan:
     """The numbers of children of one worker process."""
 
     most: int
-    baseline: int  # these may run at once, however large they are and however much they compute
+    baseline: int  # these may run at once, however much they compute. Only ``assured`` can mean fewer
     follows_slots: bool = False  # each slot has a child, so autoscaling and pool_grow change ``most``
     computing: int | None = None  # how many beyond the baseline may compute at once; None if all
     assured: int | None = None  # how many may run whatever the memory budget says; None if all
@@ -30,7 +30,11 @@ class ChildPlan:
 def plan_children(
     settings: Settings, baseline: Baseline, *, cores: int, uses_django: bool, starts_in_children: bool
 ) -> ChildPlan:
-    """Return the plan. With ``starts_in_children``, some names have ``isolation = auto`` and begin in children."""
+    """Return how many children one worker process may have, and how many of them the memory budget cannot take away.
+
+    ``baseline`` is what Celery would provide for the same flags, and ``least`` turns that into a number of children.
+    With ``starts_in_children``, some task names have ``isolation = auto`` and begin in children.
+    """
     worker = settings.worker
     own_cores = _share(cores, settings)
     least = _baseline_children(settings, baseline, own_cores)
@@ -45,9 +49,12 @@ def plan_children(
     wanted = _wanted_by_flags(settings, baseline, least)
     if uses_django:  # each child may hold a connection
         default = min(default, connections)
+        # A flag may exceed the default number of connections, but not a number that the user has set.
         if not settings.origin("worker", "database_connections").is_default:
             wanted = min(wanted, connections)
     is_raised = wanted > default
+    # Children beyond ``assured`` start only if they fit into the memory budget, even if that leaves fewer than
+    # ``least``. None means that the budget does not limit them.
     if starts_in_children:
         assured: int | None = min(own_cores, least, default)
     elif is_raised:  # The children that a flag adds must fit into the memory budget.
@@ -72,7 +79,7 @@ def has_child_per_slot(settings: Settings, baseline: Baseline) -> bool:
 
 
 def _baseline_children(settings: Settings, baseline: Baseline, cores: int) -> int:
-    """Return ``ChildPlan.baseline``: how many children may run at once, whatever their size and their use of CPU.
+    """Return ``ChildPlan.baseline``: how many children may run at once, however much they compute.
 
     The first case that applies decides:
 
