@@ -9,31 +9,39 @@ Rules:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 
 from greenworker.base.records import record
 
-DEPTH = 2_000  # messages from the front of the queue
+DEPTH = 2_000  # messages that one search reads
 PAUSE_PER_MESSAGE = 0.0002  # seconds
 
 
 @record
 class Search:
-    """Asks for up to ``limit`` messages.
+    """Asks for up to ``limit`` messages, of those behind the first ``start`` in the queue.
 
-    ``rooms`` has the most for some task names, and ``default_room`` is the most for each of the others.
+    ``rooms`` has the most for some task names, and ``default_room`` is the most for each of the others. ``skippable``
+    are names without room, whose messages a later search may skip.
     """
 
     queue: str
     rooms: Mapping[str, int]
     default_room: int
     limit: int
+    start: int = 0
+    skippable: Set[str] = frozenset()
 
 
 @record
 class SearchResult:
-    """``has_more``: a higher limit or default room might have found more. ``is_partial``: the queue goes on unread."""
+    """``has_more``: a higher limit or default room might have found more. ``is_partial``: the queue goes on unread.
+
+    Of the ``read`` messages, the first ``skippable`` had skippable names.
+    """
 
     taken: int
     has_more: bool
     is_partial: bool
+    read: int
+    skippable: int

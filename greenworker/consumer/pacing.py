@@ -275,6 +275,11 @@ class Pacing:
         poll_interval = MIN_POLL + (now - self._had_room_at) / 10
         return min(wait, SLOW_INTERVAL, poll_interval)
 
+    @property
+    def deferred(self) -> int:
+        """The number of tasks that wait in memory for an ETA or a rate limit, and by which the prefetch grows."""
+        return self._parts.services.dispatcher.not_due + self._taken_for_rates()
+
     def room(self) -> int:
         """Return how many messages could start right now, for ``disable_prefetch``."""
         pool = self._parts.pool
@@ -351,8 +356,12 @@ class Pacing:
 
     def _waiting(self) -> int:
         """Return the number of tasks that wait in line, without those that the headroom covers."""
-        services = self._parts.services
-        return services.scheduler.in_line - services.dispatcher.waiting_for_rates
+        return self._parts.services.scheduler.in_line - self._taken_for_rates()
+
+    def _taken_for_rates(self) -> int:
+        """Return the number of rate-limited tasks that the headroom covers. A worker that searches needs none."""
+        can_search = self._look_ahead is not None and self._returning is Returning.RELEASE and self._capacity is None
+        return 0 if can_search else self._parts.services.dispatcher.waiting_for_rates
 
     def _in_hand(self) -> int:
         services = self._parts.services
@@ -362,7 +371,7 @@ class Pacing:
         pool = self._parts.pool
         services = self._parts.services
         waiting = self._waiting()
-        elsewhere = min(services.dispatcher.deferred + services.dispatcher.moving, self._prefetch.headroom)
+        elsewhere = min(self.deferred + services.dispatcher.moving, self._prefetch.headroom)
         received = self._intake.received - services.dispatcher.release_count
         return Load(
             pool.size,

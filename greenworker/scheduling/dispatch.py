@@ -89,7 +89,7 @@ class Dispatcher:
         self._clock = clock
         self._call_soon = call_soon
         self._deferred_limit = deferred_limit
-        self._not_due = 0  # requests that wait in memory for their ETA
+        self.not_due = 0  # requests that wait in memory for their ETA
         self._free_bytes = deferred_bytes  # what those requests leave of ``deferred_bytes``
         self._search_at = 0.0  # the earliest time for the next search for revoked requests
         self._is_search_scheduled = False
@@ -98,8 +98,8 @@ class Dispatcher:
 
     @property
     def deferred(self) -> int:
-        """The number of requests that wait in memory for an ETA or a rate limit. The prefetch grows by it."""
-        return self._not_due + self.waiting_for_rates
+        """The number of requests that wait in memory for an ETA or a rate limit."""
+        return self.not_due + self.waiting_for_rates
 
     @property
     def moving(self) -> int:
@@ -264,14 +264,14 @@ class Dispatcher:
 
     def _defer(self, request: Request, delay: float) -> None:
         """Let a request wait for its ETA, in memory or else on the broker."""
-        is_too_much = self._not_due >= self._deferred_limit or request.delivery.size > self._free_bytes
+        is_too_much = self.not_due >= self._deferred_limit or request.delivery.size > self._free_bytes
         if self._can_park and (is_too_much or delay > MAX_DEFERRAL):
             if self._can_move_to(request.delivery.queue):
                 self._park(request, delay)
                 return
             delay = min(delay, PARK_RETRY_DELAY)
         request.move(Move.DEFER)
-        self._not_due += 1
+        self.not_due += 1
         self._free_bytes -= request.delivery.size
         on_due = functools.partial(self._on_due, request)
         request.timer = self._timer.call_later(delay, functools.partial(self._call_soon, on_due))
@@ -279,7 +279,7 @@ class Dispatcher:
     def _end_deferral(self, request: Request) -> None:
         if request.timer is not None:
             request.timer.cancel()
-        self._not_due -= 1
+        self.not_due -= 1
         self._free_bytes += request.delivery.size
 
     def _on_due(self, request: Request) -> None:
@@ -304,7 +304,7 @@ class Dispatcher:
                 continue
             waiting = by_rate[id(rate)]
             size = sizes.get((task, queue), 0)
-            over_count = self._not_due + total - self._deferred_limit
+            over_count = self.not_due + total - self._deferred_limit
             over_bytes = waiting - self._free_bytes // max(1, size)
             over_time = waiting - max(1, int(MAX_DEFERRAL / rate.interval))
             excess = max(over_count, over_bytes, over_time)  # each is the number of requests beyond one limit

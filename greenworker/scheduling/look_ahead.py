@@ -10,8 +10,8 @@ A backlog belongs on the broker, where other workers can take it and autoscalers
   kept.
 * RabbitMQ and kombu's transports cannot search. If tasks there wait for results and none finishes, their subtasks may
   be behind the backlog, so the worker takes it.
-* A rate limit never holds up other tasks. If no search can reach the end of the queue, the worker takes the backlog,
-  and parks what is too much (scheduling/dispatch).
+* A rate limit never holds up other tasks. A search that has read only rate-limited tasks therefore goes on behind them.
+  A worker that cannot search takes such a backlog, and parks what is too much (scheduling/dispatch).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from greenworker.broker.search import Search, SearchResult
+from greenworker.broker.search import DEPTH, Search, SearchResult
 from greenworker.scheduling.scheduler import Backlog
 from greenworker.scheduling.waits import RATE, SLOT
 
@@ -40,6 +40,7 @@ MIN_IN_ORDER = 4  # messages
 
 MIN_FOUND = 4  # messages of a name that one search may take; it doubles while searches find that many
 MAX_FOUND = 200  # of all names
+OVERLAP_DIVISOR = 4  # a search that goes on behind another reads this part of its messages again
 MAX_LOOK_AHEAD = 2_000  # messages
 HELD_AFTER = 2.0  # seconds after which a task that waits only for the event loop counts as held
 RETURN_AFTER = 0.2  # seconds for which an excess may wait, since a concurrency limit may be rising quickly
@@ -84,6 +85,8 @@ class HeldQueue:
     republished_at: float = -math.inf
     found: int = 0  # the messages that a search has taken since the last review
     default_room: int = MIN_FOUND  # for the next search
+    start: int = 0  # the messages that the next search skips
+    skipped: frozenset[str] = frozenset()  # their task names
     extra: int = 0  # as last planned, like the next
     limit: int = 0
 
@@ -105,7 +108,6 @@ class LookAhead:
         self._queues: dict[str, HeldQueue] = {}
         self._received: dict[str, int] = {}  # by task name, at the last review
         self._ended: deque[tuple[float, dict[str, int]]] = deque()  # samples, by task name
-        self._too_long: set[str] = set()  # the queues whose end a search has not reached, while tasks from them wait
         self._now = 0.0
         self._is_strict = False
 
@@ -131,7 +133,6 @@ class LookAhead:
         by_queue: defaultdict[str, list[Backlog]] = defaultdict(list)
         for row in backlogs:
             by_queue[row.queue].append(row)
-        self._too_long &= {row.queue for row in backlogs if row.waiting}
         held = {queue: [row for row in rows if self._is_held(row)] for queue, rows in by_queue.items()}
         self._queues = {queue: self._queues.get(queue) or HeldQueue(now, now) for queue in held if held[queue]}
         plan = Plan()
@@ -164,15 +165,13 @@ class LookAhead:
         state = self._queues[queue]
         state.found = result.taken
         state.default_room = max(MIN_FOUND, 2 * result.taken)
-        if result.is_partial:
-            self._too_long.add(queue)
+        state.start = max(0, state.start + _advance(result))
 
     def _is_held(self, row: Backlog) -> bool:
         if not row.waiting:
             return False
         if row.held_by is RATE:
-            can_search = self._returning is Returning.RELEASE and not self._is_strict
-            return can_search and row.queue not in self._too_long
+            return self._returning is Returning.RELEASE and not self._is_strict  # only then can it search
         if row.held_by is None or row.held_by is SLOT:
             return not self._is_fixed and (row.held_by is SLOT or row.waited >= HELD_AFTER)
         return True
@@ -272,7 +271,11 @@ class LookAhead:
             return
         rooms = {row.task: max(0, self._wanted(row) - row.waiting - room) for row in stuck}
         rooms |= {row.task: 0 for row in stuck if (row.task, row.queue) in plan.returns}  # those must come first
-        plan.searches.append(Search(rows[0].queue, rooms, state.default_room, limit))
+        if not state.start or not state.skipped <= {row.task for row in rows if row.waiting}:
+            state.start = 0
+            state.skipped = frozenset(row.task for row in stuck if row.held_by is RATE and not rooms[row.task])
+        rooms |= dict.fromkeys(state.skipped, 0)  # or they would start before those that were skipped
+        plan.searches.append(Search(rows[0].queue, rooms, state.default_room, limit, state.start, state.skipped))
 
     # --- the other brokers ------------------------------------------------------------------------------------------
 
@@ -302,6 +305,16 @@ class LookAhead:
                 return
         state.republished_at = self._now
         plan.returns |= {(row.task, row.queue): row.waiting - allowances[row] for row in excess}
+
+
+def _advance(result: SearchResult) -> int:
+    """Return by how many messages the next search is to begin later, which is negative if it is to begin earlier.
+
+    It reads some skippable messages again, because the queue moves on between two searches.
+    """
+    if result.is_partial:
+        return result.skippable - result.read // OVERLAP_DIVISOR
+    return min(0, result.skippable - DEPTH // OVERLAP_DIVISOR)  # the end of the queue stays in view
 
 
 def _steady(old: int, new: int) -> int:

@@ -46,11 +46,13 @@ _RESUME = """
 _READ_NAMES = """
     SELECT id, substring(rest FOR greatest(0, position('"' IN rest) - 1)) FROM (
         SELECT id, substring(head FROM nullif(position('"task":"' IN head), 0) + 8 FOR 1000) AS rest
-        FROM greenworker.messages
-        WHERE queue = $1 AND owner IS NULL AND visible_at IS NULL
-            AND coalesce(expires_at > greenworker.unix_time(), true)
-        ORDER BY rank, id LIMIT $2
-    ) AS first WHERE rest IS NOT NULL"""
+        FROM (
+            SELECT id, head FROM greenworker.messages
+            WHERE queue = $1 AND owner IS NULL AND visible_at IS NULL
+                AND coalesce(expires_at > greenworker.unix_time(), true)
+            ORDER BY rank, id LIMIT $2 OFFSET $3
+        ) AS ready
+    ) AS named WHERE rest IS NOT NULL"""
 # As in settle_and_claim, the lock keeps the session from ending, or from being resumed, until the claims are committed.
 # ``coalesce`` keeps the planner from reading the whole index of ready messages when its statistics are out of date.
 _CLAIM_ROWS = f"""
@@ -160,9 +162,9 @@ class PostgresSession:
         claimed = [message_of(queues[row[0]], row[1:-1]) for row in rows]
         return claimed, late
 
-    def read_names(self, queue: str, limit: int) -> list[Any]:
-        """Return the row id and the task name (see sql/source.stored_name) of the next ready messages that have one."""
-        return self._database.call_raw(_READ_NAMES, [queue, limit], self.timeout)
+    def read_names(self, queue: str, start: int, limit: int) -> list[Any]:
+        """Return the row id and the task name (see sql/source.stored_name) of the ready messages after ``start``."""
+        return self._database.call_raw(_READ_NAMES, [queue, limit, start], self.timeout)
 
     def claim_rows(self, queue: str, ids: Sequence[int], max_bytes: int) -> list[ClaimedMessage]:
         """Claim those of these rows that are still ready. An ended session gets none, and ``run`` reports it."""

@@ -111,8 +111,8 @@ class PostgresSource(SqlSource):
                 result = super().search(search)
         return result
 
-    def _read_names(self, queue: str, depth: int) -> Sequence[tuple[int, bytes]]:
-        return self._session.read_names(queue, depth)
+    def _read_names(self, queue: str, start: int, depth: int) -> Sequence[tuple[int, bytes]]:
+        return self._session.read_names(queue, start, depth)
 
     def _claim_rows(self, queue: str, ids: Sequence[int]) -> list[ClaimedMessage]:
         return self._session.claim_rows(queue, ids, self._counts.free_bytes)

@@ -314,13 +314,13 @@ return {taken, credit, problem, left and now or 0}
 """
 )
 
-# Takes messages by their task names, from anywhere near the front of a queue: see broker/search.
+# Takes messages by their task names, from anywhere in a part of a queue: see broker/search.
 # KEYS: sessions, held, unacked, unacked_index, the key that exists during a pause, then the lists of the queue.
 # ARGV: session, prefix of its tags, number of the first tag, maximum number of messages, the byte count at which to
 # stop, the suffix of the queue's entries in unacked, the most messages and the most bytes to read, the pause for each
-# message read (ms), the default room; then pairs of a task name and its room.
-# Returns nothing during a pause. Otherwise it returns the messages like TAKE, whether it may have left some that it
-# could take, and whether the queue goes on unread.
+# message read (ms), the default room, the number of messages to skip; then pairs of a task name and its room, which is
+# -1 for a skippable name.
+# Returns nothing during a pause. Otherwise it returns the messages like TAKE, and then the other fields of SearchResult.
 # Decoding a backlog would take ten times as long, so a pattern skips the names without room, and the rest is decoded.
 # All reading comes before the first message leaves its list, so that no error can lose one.
 SEARCH = Script(
@@ -332,24 +332,29 @@ SEARCH = Script(
     + """
 local capacity, bytes, depth, readable = tonumber(ARGV[4]), tonumber(ARGV[5]), tonumber(ARGV[7]), tonumber(ARGV[8])
 local room, is_given, found, read, has_more = {}, {}, {}, 0, false
-for number = 11, #ARGV, 2 do room[ARGV[number]], is_given[ARGV[number]] = tonumber(ARGV[number + 1]), true end
-local function name_with_room(item)
+local start, skippable, has_met_other = tonumber(ARGV[11]), 0, false
+for number = 12, #ARGV, 2 do room[ARGV[number]], is_given[ARGV[number]] = tonumber(ARGV[number + 1]), true end
+local function has_room(name) return not room[name] or room[name] > 0 end
+local function name_of(item)
   local at = string.find(item, '"task":', 1, true)
   local name = at and string.match(item, '^ ?"([^"]*)', at + 7)
-  if not name or room[name] == 0 then return end
+  if not name or not has_room(name) then return name end
   local is_json, message = pcall(cjson.decode, item)
   name = is_json and type(message) == 'table' and type(message.headers) == 'table' and message.headers.task
-  if type(name) == 'string' and room[name] ~= 0 then return name end
+  if type(name) == 'string' then return name end
 end
 local function can_read() return read < depth and readable > 0 and capacity > 0 and bytes > 0 end
 for number = 6, #KEYS do
-  local done, chunk = 0, 8
+  local done, chunk = start > 0 and math.min(start, redis.call('LLEN', KEYS[number])) or 0, 8
+  start = start - done
   while can_read() do
     local items, largest = redis.call('LRANGE', KEYS[number], -done - chunk, -done - 1), 1
     for place = #items, 1, -1 do
       local item = items[place]
-      local name = capacity > 0 and bytes > 0 and name_with_room(item)
-      if name then
+      local name = capacity > 0 and bytes > 0 and name_of(item)
+      has_met_other = has_met_other or not name or room[name] ~= -1
+      if not has_met_other then skippable = skippable + 1 end
+      if name and has_room(name) then
         room[name] = (room[name] or tonumber(ARGV[10])) - 1
         capacity, bytes = capacity - 1, bytes - #item
         has_more = has_more or capacity == 0 or bytes <= 0 or (room[name] == 0 and not is_given[name])
@@ -371,7 +376,7 @@ for number = 1, #found, 2 do
     note(found[number + 1], found[number], 0, ARGV[6])
   end
 end
-return #tags > 0 and hold() or {taken, has_more and 1 or 0, is_partial and 1 or 0}
+return #tags > 0 and hold() or {taken, has_more and 1 or 0, is_partial and 1 or 0, read, skippable}
 """
 )
 

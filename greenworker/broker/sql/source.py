@@ -29,6 +29,7 @@ logger = logging.getLogger(__name__)
 # Seconds that ``close`` waits for the database. Messages whose settlements cannot be written are redelivered.
 OUTBOX_TIMEOUT = 2.0
 MAX_SEARCH_PAUSE = 10.0  # seconds
+SKIPS_PER_READ = 50  # the rows that a search skips in the time that it needs to read one
 ID_MARK = "\x00"  # like the next, a character that JSON text cannot contain
 ARGUMENTS_MARK = "\x01"
 
@@ -155,8 +156,8 @@ class SqlSource(Source):
         """
         raise NotImplementedError
 
-    def _read_names(self, queue: str, depth: int) -> Sequence[tuple[int, bytes]]:
-        """Return the row id and the task name of the next ready messages, in order. See ``stored_name``."""
+    def _read_names(self, queue: str, start: int, depth: int) -> Sequence[tuple[int, bytes]]:
+        """Return the row id and the task name (see ``stored_name``) of the ready messages after ``start``, in order."""
         raise NotImplementedError
 
     def _claim_rows(self, queue: str, ids: Sequence[int]) -> list[ClaimedMessage]:
@@ -240,14 +241,20 @@ class SqlSource(Source):
         is_paused = time.monotonic() < self._search_at.get(queue, 0.0)
         if is_paused or self._stopped or queue not in self._specs or self._counts.free_bytes <= 0:
             return None
-        rows = self._read_names(queue, DEPTH)
+        rows = self._read_names(queue, search.start, DEPTH)
         ids, has_more = _choose(rows, search)
         if rows and not has_more:
-            pause = len(rows) * PAUSE_PER_MESSAGE * self._count_sessions()
+            pause = (len(rows) + search.start // SKIPS_PER_READ) * PAUSE_PER_MESSAGE * self._count_sessions()
             self._search_at[queue] = time.monotonic() + min(pause, MAX_SEARCH_PAUSE)
         claimed = self._claim_rows(queue, ids) if ids else []
         self._deliver_all(claimed)
-        return SearchResult(len(claimed), has_more and bool(claimed), is_partial=len(rows) >= DEPTH)
+        return SearchResult(
+            len(claimed),
+            has_more and bool(claimed),
+            is_partial=len(rows) >= DEPTH,
+            read=len(rows),
+            skippable=_count_skippable(rows, search),
+        )
 
     def stop(self) -> None:
         self._stopped = True
@@ -403,6 +410,12 @@ def _choose(rows: Sequence[tuple[int, bytes]], search: Search) -> tuple[list[int
             if len(ids) == search.limit:
                 return ids, True
     return ids, any(count == search.default_room for name, count in counts.items() if name not in rooms)
+
+
+def _count_skippable(rows: Sequence[tuple[int, bytes]], search: Search) -> int:
+    """Return SearchResult.skippable."""
+    names = {stored_name(task) for task in search.skippable}
+    return next((place for place, (_, name) in enumerate(rows) if name not in names), len(rows))
 
 
 def tags_of(settlements: Sequence[Settled], kind: Settlement) -> list[str]:

@@ -95,9 +95,9 @@ class SqliteSource(SqlSource):
         with as_connection_loss():
             return super().search(search)
 
-    def _read_names(self, queue: str, depth: int) -> Sequence[tuple[int, bytes]]:
+    def _read_names(self, queue: str, start: int, depth: int) -> Sequence[tuple[int, bytes]]:
         sides = {} if self._projects is None else self._projects.side_queues([queue])
-        return [row for name in (*sides, queue) for row in self._store.read_names(name, depth)]
+        return [row for name in (*sides, queue) for row in self._store.read_names(name, start, depth)]
 
     def _claim_rows(self, queue: str, ids: Sequence[int]) -> list[ClaimedMessage]:
         with self._store.transaction() as tx:

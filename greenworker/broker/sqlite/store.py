@@ -358,15 +358,16 @@ class QueueStore(Database):
         """Lease up to ``limit`` ready messages to ``session``, by priority and then age. Stop after ``max_bytes``."""
         return self._lease(tx, session, list(self._next(tx, queue, limit, min(max_bytes, CLAIM_BYTES))))
 
-    def read_names(self, queue: str, limit: int) -> list[tuple[int, bytes]]:
-        """Return the id and the task name (see sql/source.stored_name) of the next ready messages that have one."""
+    def read_names(self, queue: str, start: int, limit: int) -> list[tuple[int, bytes]]:
+        """Return the id and the task name (see sql/source.stored_name) of the ready messages after ``start``."""
         return self.read(
             """SELECT id, CAST(substr(rest, 1, instr(rest, '"') - 1) AS BLOB) FROM (
-                SELECT id, substr(head, nullif(instr(head, '"task":"'), 0) + 8, 1000) AS rest
-                FROM messages JOIN contents USING (id) WHERE queue = ? AND owner IS NULL AND visible_at IS NULL
-                ORDER BY priority DESC, id LIMIT ?
-            ) WHERE rest IS NOT NULL""",
-            (queue, limit),
+                SELECT id, priority, substr(head, nullif(instr(head, '"task":"'), 0) + 8, 1000) AS rest FROM (
+                    SELECT id, priority FROM messages WHERE queue = ? AND owner IS NULL AND visible_at IS NULL
+                    ORDER BY priority DESC, id LIMIT ? OFFSET ?
+                ) JOIN contents USING (id)
+            ) WHERE rest IS NOT NULL ORDER BY priority DESC, id""",
+            (queue, limit, start),
         )
 
     def claim_rows(

@@ -74,14 +74,15 @@ def publish_tasks(broker, tasks, **properties):
     broker.publisher.publish([Outgoing(each, QUEUE.name, queue=QUEUE) for each in messages])
 
 
-def search_of(rooms=None, default_room=4, limit=100):
-    return Search(QUEUE.name, {"shop.add": 0, **(rooms or {})}, default_room, limit)
+def search_of(rooms=None, default_room=4, limit=100, start=0):
+    return Search(QUEUE.name, {"shop.add": 0, **(rooms or {})}, default_room, limit, start, skippable={"shop.add"})
 
 
 @pytest.mark.parametrize("priority", [0, 5])
 def test_search_takes_other_task_names_and_leaves_the_rest_in_order(broker, priority):
     consumer = behind_backlog(broker, ["mail", "sms", "mail", "mail", "sms"], priority=priority)
-    assert consumer.source.search(search_of({"mail": 2})) == SearchResult(4, has_more=False, is_partial=False)
+    result = consumer.source.search(search_of({"mail": 2}))
+    assert (result.taken, result.has_more, result.is_partial, result.read) == (4, False, False, 24)
     assert consumer.numbers == [10_000, 10_001, 10_002, 10_004]
     assert {(each.queue, each.redelivered) for each in consumer.got} == {(QUEUE.name, False)}
     assert consumer.source.unsettled == 5
@@ -103,16 +104,27 @@ def test_search_says_when_it_could_take_more_and_then_does_not_pause(broker):
     consumer = behind_backlog(broker, ["mail"] * 7, backlog=DEPTH // 2)
     assert consumer.source.search(search_of(limit=2)).has_more
     assert consumer.source.search(search_of()).has_more
-    assert consumer.source.search(search_of()) == SearchResult(1, has_more=False, is_partial=False)
+    assert consumer.source.search(search_of()) == SearchResult(1, False, False, read=1_000, skippable=999)
     assert consumer.numbers == list(range(10_000, 10_007))
 
 
 def test_search_reads_only_the_front_of_a_queue_and_then_pauses(broker):
     consumer = behind_backlog(broker, ["mail"], backlog=DEPTH + 1)
     results = [consumer.source.search(search_of()) for _ in range(20)]
-    assert results[0] == SearchResult(0, has_more=False, is_partial=True)
+    assert results[0] == SearchResult(0, has_more=False, is_partial=True, read=DEPTH, skippable=DEPTH)
     assert results.count(None) >= 15
     wait_until(lambda: consumer.source.search(search_of()))
+
+
+def test_search_goes_on_behind_the_skipped_messages_of_all_priorities(broker):
+    consumer = behind_backlog(broker, [], backlog=DEPTH + 101)
+    broker.publish(range(5_000, 5_100), priority=5)
+    tasks = ["sms", "shop.add", "mail"]
+    for priority in 0, 5:  # which of the two comes first depends on the broker
+        publish_tasks(broker, ["shop.add"] * 10 + tasks, priority=priority)
+    result = consumer.source.search(search_of({"sms": 0}, start=DEPTH + 201 + len(tasks) + 10))
+    assert result == SearchResult(1, has_more=False, is_partial=False, read=12, skippable=9)
+    assert consumer.numbers == [10_012]
 
 
 @pytest.mark.parametrize("task", ["größe", 'a"b', "a\\b", "a%b.(c"])
@@ -166,7 +178,9 @@ def test_search_on_redis_reads_a_limited_number_of_bytes(own_redis):
     consumer = behind_backlog(own_redis, [], backlog=2)
     own_redis.publish(range(2, 40), padding="x" * (SEARCH_BYTES // 16))
     publish_tasks(own_redis, ["mail"])
-    assert consumer.source.search(search_of()) == SearchResult(0, has_more=False, is_partial=True)
+    result = consumer.source.search(search_of())
+    assert (result.taken, result.is_partial, result.skippable) == (0, True, result.read)
+    assert result.read == 1 + 16  # a small message, and the large ones that fill the limit
 
 
 @pytest.mark.full

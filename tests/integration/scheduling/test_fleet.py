@@ -13,6 +13,7 @@ from urllib.request import urlopen
 
 import pytest
 
+from greenworker.broker.search import DEPTH
 from greenworker.cli.main import run
 from tests.support.celery_compat.celery_worker import CeleryWorker
 from tests.support.polling import wait_until
@@ -98,6 +99,28 @@ def test_a_backlog_stays_in_its_queue_while_mails_pass_it(open_scene: OpenScene,
     lock.unlink()
     assert_each_ran_once(scene, ids)
     assert len(set(scene.ids("mailed"))) == len(scene.ids("mailed"))
+
+
+@pytest.mark.parametrize("style", ["default", "late", "processes"])
+@pytest.mark.parametrize("broker", SEARCHING)
+def test_a_deep_rate_limited_backlog_is_shared_while_mails_pass_it(
+    open_scene: OpenScene, broker: str, style: str
+) -> None:
+    scene = open_scene(broker)
+    start(scene, "first", style)
+    ids = scene.send("newsletter", count=2 * DEPTH + BACKLOG)
+    send_mail(scene)
+    start(scene, "second", style)
+    wait_until(lambda: shares(scene)["second"], 30, "the second worker to get a task")
+    before = shares(scene)
+    for _ in range(4):
+        send_mail(scene)
+    wait_until(lambda: min((shares(scene) - before)[name] for name in before) >= 30, 60, state=lambda: shares(scene))
+    on_broker = scene.waiting()
+    begun = scene.ids("begin")
+    assert on_broker >= len(ids) - len(begun) - 4 * 2 * MAX_WAITING
+    assert len(set(begun)) == len(begun)
+    assert set(begun) <= set(ids[: len(begun) + 4 * 2 * MAX_WAITING])
 
 
 def test_a_backlog_costs_redis_few_commands(open_scene: OpenScene, redis_url: str, tmp_path) -> None:
@@ -226,3 +249,17 @@ def test_the_numbers_include_what_the_workers_hold(open_scene: OpenScene, capsys
     assert scrape("/metrics?nodes=no", "greenworker_queue_consumers") == [1, 1]  # neither has asked the other
     wait_until(shows_all_waiting, 30)
     wait_until(lambda: max(scrape("/metrics", "greenworker_queue_demand"), default=0) == len(ids), 90)
+
+
+def test_a_rate_limited_task_in_a_worker_is_counted_once(open_scene: OpenScene, capsys) -> None:
+    scene = open_scene("redis")
+    ids = scene.send("newsletter", count=50)
+    start(scene, "first", **{"limit tests.newsletter": {"rate_limit": "1/h"}})
+    wait_until(lambda: len(scene.ids("begin")) == 1 and scene.waiting() < len(ids) - 1, 30)
+
+    def count_unstarted() -> int:
+        run(["queues", "--json", "-C", str(scene.folder / "client.ini")])
+        queue = json.loads(capsys.readouterr().out)["queues"]["celery"]
+        return queue["depth"] + queue["prefetched"] + queue["delayed"]
+
+    wait_until(lambda: count_unstarted() == len(ids) - 1, 30, state=count_unstarted)

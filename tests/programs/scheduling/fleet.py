@@ -30,6 +30,11 @@ def export(self, seconds=0.0):
     note(event="end", id=self.request.id, node=NODE)
 
 
+@app.task(name="tests.newsletter", bind=True, rate_limit="4/s")
+def newsletter(self):
+    note(event="begin", id=self.request.id, node=NODE)
+
+
 @app.task(name="tests.mail", bind=True)
 def mail(self):
     note(event="mailed", id=self.request.id, node=NODE)

@@ -166,16 +166,18 @@ class Source:
         assert self.world.can_release
         queue = self.world.queues[search.queue]
         queue.sort()
-        is_partial = len(queue) >= DEPTH
+        read = queue[search.start : search.start + DEPTH]
+        skippable = len(list(itertools.takewhile(lambda each: each.message.task in search.skippable, read)))
         counts: Counter[str] = Counter()
-        for stored in queue[:DEPTH]:
+        for stored in read:
             task = stored.message.task
             if counts.total() < search.limit and counts[task] < search.rooms.get(task, search.default_room):
                 counts[task] += 1
                 queue.remove(stored)
                 self.deliver_stored(stored, search.queue)
         has_more = any(count == search.default_room for task, count in counts.items() if task not in search.rooms)
-        return SearchResult(counts.total(), has_more or counts.total() == search.limit, is_partial)
+        has_more = has_more or counts.total() == search.limit
+        return SearchResult(counts.total(), has_more, len(read) == DEPTH, len(read), skippable)
 
     def can_hand_back(self, queue: str) -> bool:
         return not self.world.queues[queue]
@@ -461,7 +463,7 @@ class Worker:
 
     def step(self) -> None:
         self.pool.step()
-        self.prefetch.apply(self.source, self.dispatcher.deferred)
+        self.prefetch.apply(self.source, self.pacing.deferred)
         self.pacing.update(self.source)
         self.source.pump()
         self.pool.step(only_new=True)

@@ -164,14 +164,38 @@ def test_another_task_name_does_not_make_a_worker_take_a_rate_limited_backlog(tm
     assert len(worker.waiting) < BACKLOG / 4
 
 
-def test_a_rate_limit_does_not_hide_a_task_that_no_search_reaches(tmp_path: Path) -> None:
+def test_workers_share_a_deep_rate_limited_backlog_and_find_the_tasks_behind_it(tmp_path: Path) -> None:
+    world = World(tmp_path, can_release=True)
+    first = world.start_worker("rate")
+    backlog, others = [], []
+    for _ in range(3):
+        backlog += world.send(HELD, DEPTH + 100)
+        others += world.send(OTHER, 10, seconds=0)
+    world.run(5)
+    assert world.started(OTHER) == others
+    second = world.start_worker("rate")
+    before = len(world.starts)
+    for _ in range(10):
+        others += world.send(OTHER, seconds=0)
+        world.run(1)
+        assert world.started(OTHER) == others
+    counts = Counter(worker for _, worker, request in world.starts[before:] if request.name == HELD)
+    assert min(counts[first], counts[second]) >= 18
+    assert max(len(first.waiting), len(second.waiting)) <= 8
+    assert not world.parked
+    assert set(world.started()) <= set(backlog[:70])
+
+
+def test_a_search_begins_at_the_front_again_once_the_skipped_backlog_is_gone(tmp_path: Path) -> None:
+    """Another worker or a purge has taken it, and the queue has filled again."""
     world = World(tmp_path, can_release=True)
     world.start_worker("rate")
+    world.send(HELD, 3 * DEPTH)
+    world.run(5)
+    world.queues["celery"].clear()
     world.send(HELD, 100)
-    world.run(2)
-    world.send(HELD, 2 * DEPTH)
     tasks = world.send(OTHER, seconds=0)
-    world.run(15)
+    world.run(5)
     assert world.started(OTHER) == tasks
 
 

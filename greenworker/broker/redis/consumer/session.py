@@ -241,7 +241,7 @@ class RedisSession:
         pause_key = searched_key(queue, (task for task, room in search.rooms.items() if not room))
         rooms: list[Any] = []
         for task, room in search.rooms.items():
-            rooms += (task.encode(errors="replace"), room)
+            rooms += (task.encode(errors="replace"), -1 if task in search.skippable else room)
         call = SEARCH(
             [SESSIONS, self.held, UNACKED, UNACKED_INDEX, pause_key, *queue_keys(queue, self.layout)],
             self.id,
@@ -254,6 +254,7 @@ class RedisSession:
             SEARCH_BYTES,
             PAUSE_PER_MESSAGE * 1000,
             search.default_room,
+            search.start,
             *rooms,
         )
         return TakeCall(call, self.id, first, [QueueQuota(queue, search.limit)], search.limit, capacity_bytes)

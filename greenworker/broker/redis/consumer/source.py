@@ -209,10 +209,10 @@ class RedisSource(Source):
             return None
         if reply is None:
             return None
-        rows, has_more, is_partial = reply
+        rows, has_more, is_partial, read, skippable = reply
         taken = take.messages(rows)
         self._prefetcher.record(taken)
-        return SearchResult(len(taken), bool(has_more), bool(is_partial))
+        return SearchResult(len(taken), bool(has_more), bool(is_partial), read, skippable)
 
     def discard(self, queue: QueueSpec) -> bool:
         """Nothing to do: on Redis an empty queue does not exist."""
