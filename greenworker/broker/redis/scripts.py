@@ -320,7 +320,7 @@ return {taken, credit, problem, left and now or 0}
 # stop, the suffix of the queue's entries in unacked, the most messages and the most bytes to read, the pause for each
 # message read (ms), the default room, the number of messages to skip; then pairs of a task name and its room, which is
 # -1 for a skippable name.
-# Returns nothing during a pause. Otherwise it returns the messages like TAKE, and then the other fields of SearchResult.
+# Returns nothing during a pause. Otherwise it returns the messages like TAKE, and the other fields of SearchResult.
 # Decoding a backlog would take ten times as long, so a pattern skips the names without room, and the rest is decoded.
 # All reading comes before the first message leaves its list, so that no error can lose one.
 SEARCH = Script(
