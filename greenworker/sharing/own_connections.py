@@ -15,6 +15,8 @@ from greenworker.sharing.source import ProjectCode, module_of, package_of
 
 SERVER_CONNECTION = re.compile(r"(psycopg2?|MySQLdb|pymysql|mysql|pg8000)\.\w*connection", re.IGNORECASE)
 LIMITED_BY_WORKER = frozenset({"django", "sqlalchemy", "greenworker"})  # these packages make the call for the project
+SQLALCHEMY_POOL = "sqlalchemy.pool."
+DJANGO_CONNECT = ("django.db.backends.base.base", "connect")  # it sends ``connection_created``
 WAITING_POOLS = ("psycopg_pool",)
 # By default, these raise an error when they are empty, or have no limit. MySQL's own pool raises too, but its module
 # also makes the connections without a pool.
@@ -27,9 +29,19 @@ def is_direct_connection(target: Any, frame: FrameType | None, project: ProjectC
         return False
     while frame is not None:
         if project.owns(frame):
-            return True
+            return not _is_called_by_pool(frame)
         if package_of(module_of(frame)) in LIMITED_BY_WORKER:
             return False
+        frame = frame.f_back
+    return False
+
+
+def _is_called_by_pool(frame: FrameType | None) -> bool:
+    """Return whether ``frame`` runs for a listener or a receiver that prepares a connection of SQLAlchemy or Django."""
+    while frame is not None:
+        module = module_of(frame)
+        if module.startswith(SQLALCHEMY_POOL) or (module, frame.f_code.co_name) == DJANGO_CONNECT:
+            return True
         frame = frame.f_back
     return False
 

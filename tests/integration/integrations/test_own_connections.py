@@ -45,7 +45,7 @@ def test_no_task_fails_at_a_small_server(scene, server, name):
         wait_until(lambda: worker.pid in run_backlog(scene, name, 30), 60, "a green run")
 
 
-@pytest.mark.parametrize("name", ["borrow", "limited"])
+@pytest.mark.parametrize("name", ["borrow", "borrow_with_listener", "limited"])
 def test_task_with_a_pool_or_a_limit_goes_green(scene, server, name):
     with make_worker(scene, server) as worker:
         wait_until(lambda: worker.pid in run_backlog(scene, name, 30), 60, "a green run")
