@@ -107,7 +107,7 @@ class BlockingPops:
         self._until |= dict.fromkeys(queues, _end_of_period() - GAP)
         if not self._has_logged:
             self._has_logged = True
-            logger.info("Celery's workers seem to wait on queue %s too; taking turns with them", queues[0])
+            logger.info("A client of this Redis may be a Celery worker on queue %s; taking turns with it", queues[0])
 
     def _has_rival(self) -> bool:
         info, sessions = self._connection.call(("INFO", "clients"), ("ZCARD", SESSIONS))
