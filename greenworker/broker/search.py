@@ -3,6 +3,7 @@
 Rules:
 
 * A search takes the messages that it finds, like any other delivery. It does not touch the rest.
+* A search ends once it has filled one of its ``rooms``, and other workers may then search for the rest at once.
 * After a search that has left nothing to find, all workers together pause for a time that grows with the messages that
   it has read. So searching costs the broker a few hundredths of its time, however large the fleet is.
 """
@@ -32,10 +33,15 @@ class Search:
     start: int = 0
     skippable: Set[str] = frozenset()
 
+    @property
+    def passed(self) -> frozenset[str]:
+        """The names without room. Only searches that pass the same names wait for each other's pause."""
+        return frozenset(task for task, room in self.rooms.items() if not room)
+
 
 @record
 class SearchResult:
-    """``has_more``: a higher limit or default room might have found more. ``is_partial``: the queue goes on unread.
+    """``has_more``: a higher limit or more room might have found more. ``is_partial``: the queue goes on unread.
 
     Of the ``read`` messages, the first ``skippable`` had skippable names.
     """

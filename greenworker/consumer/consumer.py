@@ -392,7 +392,7 @@ class Consumer:
                 logger.exception("A scheduled call failed in the consumer loop: %r", call)
         if self.source is not None and not self.closing.is_set():
             services = self.parts.services
-            self.prefetch.apply(self.source, self.pacing.deferred, services.dispatcher.moving)
+            self.prefetch.apply(self.source, services.dispatcher.deferred, services.dispatcher.moving)
             if services.dispatcher.started:
                 self.prefetch.apply_bytes(self.source, services.crash_count())
             self.queues.apply(self.source)

@@ -232,6 +232,8 @@ class Pacing:
                 is_fixed=is_fixed,
                 keeps_order=isinstance(self._pacer, OrderedPacer),
             )
+        can_search = can_release and self._look_ahead is not None and not self._is_strict
+        parts.services.dispatcher.takes_rate_backlogs = not can_search
 
     def _keeps_order(self) -> bool:
         """Return whether other processes of this worker share its queues, and there is an order to keep."""
@@ -274,11 +276,6 @@ class Pacing:
         # The end of a task with an early ack does not wake the loop. Polling adds a tenth to the task's time at most.
         poll_interval = MIN_POLL + (now - self._had_room_at) / 10
         return min(wait, SLOW_INTERVAL, poll_interval)
-
-    @property
-    def deferred(self) -> int:
-        """The number of tasks that wait in memory for an ETA or a rate limit, and by which the prefetch grows."""
-        return self._parts.services.dispatcher.not_due + self._taken_for_rates()
 
     def room(self) -> int:
         """Return how many messages could start right now, for ``disable_prefetch``."""
@@ -356,12 +353,8 @@ class Pacing:
 
     def _waiting(self) -> int:
         """Return the number of tasks that wait in line, without those that the headroom covers."""
-        return self._parts.services.scheduler.in_line - self._taken_for_rates()
-
-    def _taken_for_rates(self) -> int:
-        """Return the number of rate-limited tasks that the headroom covers. A worker that searches needs none."""
-        can_search = self._look_ahead is not None and self._returning is Returning.RELEASE and self._capacity is None
-        return 0 if can_search else self._parts.services.dispatcher.waiting_for_rates
+        services = self._parts.services
+        return services.scheduler.in_line - services.dispatcher.waiting_for_rates
 
     def _in_hand(self) -> int:
         services = self._parts.services
@@ -371,7 +364,7 @@ class Pacing:
         pool = self._parts.pool
         services = self._parts.services
         waiting = self._waiting()
-        elsewhere = min(self.deferred + services.dispatcher.moving, self._prefetch.headroom)
+        elsewhere = min(services.dispatcher.deferred + services.dispatcher.moving, self._prefetch.headroom)
         received = self._intake.received - services.dispatcher.release_count
         return Load(
             pool.size,
@@ -389,5 +382,5 @@ def _search(source: Source, search: Search, look_ahead: LookAhead) -> bool:
     result = source.search(search)
     if result is None:
         return False
-    look_ahead.note_search(search.queue, result)
+    look_ahead.note_search(search, result)
     return result.has_more

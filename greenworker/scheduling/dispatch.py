@@ -76,6 +76,7 @@ class Dispatcher:
         self.started: Mapping[str, int] = executor.started
         self.released: OrderedDict[Identity, bool] = OrderedDict()
         self.release_count = 0  # in total
+        self.takes_rate_backlogs = True  # otherwise the worker leaves them in their queues: see scheduling/look_ahead
         self._pool = pool
         self._scheduler = scheduler
         self._soft_limit_error = executor.soft_limit_error
@@ -89,7 +90,7 @@ class Dispatcher:
         self._clock = clock
         self._call_soon = call_soon
         self._deferred_limit = deferred_limit
-        self.not_due = 0  # requests that wait in memory for their ETA
+        self._not_due = 0  # requests that wait in memory for their ETA
         self._free_bytes = deferred_bytes  # what those requests leave of ``deferred_bytes``
         self._search_at = 0.0  # the earliest time for the next search for revoked requests
         self._is_search_scheduled = False
@@ -98,8 +99,8 @@ class Dispatcher:
 
     @property
     def deferred(self) -> int:
-        """The number of requests that wait in memory for an ETA or a rate limit."""
-        return self.not_due + self.waiting_for_rates
+        """The number of requests that wait in memory for an ETA or a rate limit. The prefetch grows by it."""
+        return self._not_due + self.waiting_for_rates
 
     @property
     def moving(self) -> int:
@@ -108,7 +109,8 @@ class Dispatcher:
 
     @property
     def waiting_for_rates(self) -> int:
-        if not (self._rates.by_task and self._pool.pending):
+        """The number of rate-limited requests that the worker has taken to get at the tasks behind them."""
+        if not (self._rates.by_task and self._pool.pending and self.takes_rate_backlogs):
             return 0
         return sum(self._scheduler.rate_backlogs().values())
 
@@ -264,14 +266,14 @@ class Dispatcher:
 
     def _defer(self, request: Request, delay: float) -> None:
         """Let a request wait for its ETA, in memory or else on the broker."""
-        is_too_much = self.not_due >= self._deferred_limit or request.delivery.size > self._free_bytes
+        is_too_much = self._not_due >= self._deferred_limit or request.delivery.size > self._free_bytes
         if self._can_park and (is_too_much or delay > MAX_DEFERRAL):
             if self._can_move_to(request.delivery.queue):
                 self._park(request, delay)
                 return
             delay = min(delay, PARK_RETRY_DELAY)
         request.move(Move.DEFER)
-        self.not_due += 1
+        self._not_due += 1
         self._free_bytes -= request.delivery.size
         on_due = functools.partial(self._on_due, request)
         request.timer = self._timer.call_later(delay, functools.partial(self._call_soon, on_due))
@@ -279,7 +281,7 @@ class Dispatcher:
     def _end_deferral(self, request: Request) -> None:
         if request.timer is not None:
             request.timer.cancel()
-        self.not_due -= 1
+        self._not_due -= 1
         self._free_bytes += request.delivery.size
 
     def _on_due(self, request: Request) -> None:
@@ -289,7 +291,7 @@ class Dispatcher:
 
     def park_rate_backlogs(self) -> None:
         """Park the least urgent of the requests that wait for a rate limit, while they are too many."""
-        if not (self._can_park and self._rates.by_task):
+        if not (self._can_park and self._rates.by_task and self.takes_rate_backlogs):
             return
         counts = self._scheduler.rate_backlogs()
         rates = self._rates.by_task
@@ -304,7 +306,7 @@ class Dispatcher:
                 continue
             waiting = by_rate[id(rate)]
             size = sizes.get((task, queue), 0)
-            over_count = self.not_due + total - self._deferred_limit
+            over_count = self._not_due + total - self._deferred_limit
             over_bytes = waiting - self._free_bytes // max(1, size)
             over_time = waiting - max(1, int(MAX_DEFERRAL / rate.interval))
             excess = max(over_count, over_bytes, over_time)  # each is the number of requests beyond one limit

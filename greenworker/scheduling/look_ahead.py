@@ -20,8 +20,9 @@ import enum
 import functools
 import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from greenworker.broker.search import DEPTH, Search, SearchResult
 from greenworker.scheduling.scheduler import Backlog
@@ -41,6 +42,7 @@ MIN_IN_ORDER = 4  # messages
 MIN_FOUND = 4  # messages of a name that one search may take; it doubles while searches find that many
 MAX_FOUND = 200  # of all names
 OVERLAP_DIVISOR = 4  # a search that goes on behind another reads this part of its messages again
+CURSOR_TIMEOUT = 30.0  # seconds after which the queue may have moved on by more than that
 MAX_LOOK_AHEAD = 2_000  # messages
 HELD_AFTER = 2.0  # seconds after which a task that waits only for the event loop counts as held
 RETURN_AFTER = 0.2  # seconds for which an excess may wait, since a concurrency limit may be rising quickly
@@ -74,6 +76,13 @@ class Plan:
     searches: list[Search] = field(default_factory=list)
 
 
+class Cursor(NamedTuple):
+    """The number of messages that the next search may skip, and when that was found."""
+
+    start: int
+    found_at: float
+
+
 @dataclass(slots=True)
 class HeldQueue:
     """A queue from which the worker holds tasks."""
@@ -85,8 +94,7 @@ class HeldQueue:
     republished_at: float = -math.inf
     found: int = 0  # the messages that a search has taken since the last review
     default_room: int = MIN_FOUND  # for the next search
-    start: int = 0  # the messages that the next search skips
-    skipped: frozenset[str] = frozenset()  # their task names
+    cursors: dict[Set[str], Cursor] = field(default_factory=dict)  # by the task names that they skip
     extra: int = 0  # as last planned, like the next
     limit: int = 0
 
@@ -160,12 +168,12 @@ class LookAhead:
         self._received = {row.task: row.received for row in backlogs}
         return plan
 
-    def note_search(self, queue: str, result: SearchResult) -> None:
+    def note_search(self, search: Search, result: SearchResult) -> None:
         """Record the result of one of the last plan's searches."""
-        state = self._queues[queue]
+        state = self._queues[search.queue]
         state.found = result.taken
         state.default_room = max(MIN_FOUND, 2 * result.taken)
-        state.start = max(0, state.start + _advance(result))
+        state.cursors[search.skippable] = Cursor(max(0, search.start + _advance(result)), self._now)
 
     def _is_held(self, row: Backlog) -> bool:
         if not row.waiting:
@@ -269,13 +277,18 @@ class LookAhead:
         limit = min(MAX_FOUND, free_slots - sum(row.waiting for row in starting))
         if self._is_strict or limit <= 0 or all(row.held_by in {None, SLOT} for row in stuck):
             return
-        rooms = {row.task: max(0, self._wanted(row) - row.waiting - room) for row in stuck}
+        rooms = {row.task: self._count_missing(row, room) for row in stuck}
         rooms |= {row.task: 0 for row in stuck if (row.task, row.queue) in plan.returns}  # those must come first
-        if not state.start or not state.skipped <= {row.task for row in rows if row.waiting}:
-            state.start = 0
-            state.skipped = frozenset(row.task for row in stuck if row.held_by is RATE and not rooms[row.task])
-        rooms |= dict.fromkeys(state.skipped, 0)  # or they would start before those that were skipped
-        plan.searches.append(Search(rows[0].queue, rooms, state.default_room, limit, state.start, state.skipped))
+        skippable = frozenset(row.task for row in stuck if row.held_by is RATE and not rooms[row.task])
+        oldest = self._now - CURSOR_TIMEOUT
+        state.cursors = {names: cursor for names, cursor in state.cursors.items() if cursor.found_at > oldest}
+        start = state.cursors[skippable].start if skippable in state.cursors else 0
+        plan.searches.append(Search(rows[0].queue, rooms, state.default_room, limit, start, skippable))
+
+    def _count_missing(self, row: Backlog, coming: int) -> int:
+        """Return how many more of a name's tasks to search for. Until half have started, searches look past them."""
+        wanted = self._wanted(row)
+        return max(0, wanted - row.waiting - coming) if row.waiting <= wanted // 2 else 0
 
     # --- the other brokers ------------------------------------------------------------------------------------------
 

@@ -357,7 +357,8 @@ for number = 6, #KEYS do
       if name and has_room(name) then
         room[name] = (room[name] or tonumber(ARGV[10])) - 1
         capacity, bytes = capacity - 1, bytes - #item
-        has_more = has_more or capacity == 0 or bytes <= 0 or (room[name] == 0 and not is_given[name])
+        if room[name] == 0 and is_given[name] then capacity = 0 end
+        has_more = has_more or capacity == 0 or bytes <= 0 or room[name] == 0
         add(found, KEYS[number], item)
       end
       readable, largest = readable - #item, math.max(largest, #item)

@@ -142,7 +142,7 @@ class SqlSource(Source):
         self._tags: dict[int, str] = {}
         self._sizes: dict[int, int] = {}  # message id -> bytes of its body, for those in _tags
         self._poll_again = False  # there may be more messages: run the next iteration without waiting
-        self._search_at: dict[str, float] = {}  # by queue, when the pause after its last search ends (monotonic)
+        self._search_at: dict[tuple[str, frozenset[str]], float] = {}  # the ends of pauses, by queue and Search.passed
         self._stopped = self.closed = False
 
     # --- for each database --------------------------------------------------------------------------------------
@@ -238,14 +238,16 @@ class SqlSource(Source):
         Subclasses handle the errors of the store.
         """
         queue = search.queue
-        is_paused = time.monotonic() < self._search_at.get(queue, 0.0)
-        if is_paused or self._stopped or queue not in self._specs or self._counts.free_bytes <= 0:
+        now = time.monotonic()
+        self._search_at = {key: at for key, at in self._search_at.items() if at > now}
+        key = queue, search.passed
+        if key in self._search_at or self._stopped or queue not in self._specs or self._counts.free_bytes <= 0:
             return None
         rows = self._read_names(queue, search.start, DEPTH)
         ids, has_more = _choose(rows, search)
         if rows and not has_more:
             pause = (len(rows) + search.start // SKIPS_PER_READ) * PAUSE_PER_MESSAGE * self._count_sessions()
-            self._search_at[queue] = time.monotonic() + min(pause, MAX_SEARCH_PAUSE)
+            self._search_at[key] = time.monotonic() + min(pause, MAX_SEARCH_PAUSE)
         claimed = self._claim_rows(queue, ids) if ids else []
         self._deliver_all(claimed)
         return SearchResult(
@@ -407,7 +409,7 @@ def _choose(rows: Sequence[tuple[int, bytes]], search: Search) -> tuple[list[int
         if counts[name] < rooms.get(name, search.default_room):
             counts[name] += 1
             ids.append(row_id)
-            if len(ids) == search.limit:
+            if len(ids) == search.limit or counts[name] == rooms.get(name):
                 return ids, True
     return ids, any(count == search.default_room for name, count in counts.items() if name not in rooms)
 

@@ -81,8 +81,10 @@ def search_of(rooms=None, default_room=4, limit=100, start=0):
 @pytest.mark.parametrize("priority", [0, 5])
 def test_search_takes_other_task_names_and_leaves_the_rest_in_order(broker, priority):
     consumer = behind_backlog(broker, ["mail", "sms", "mail", "mail", "sms"], priority=priority)
-    result = consumer.source.search(search_of({"mail": 2}))
-    assert (result.taken, result.has_more, result.is_partial, result.read) == (4, False, False, 24)
+    first = consumer.source.search(search_of({"mail": 2}))
+    assert (first.taken, first.has_more) == (3, True)
+    second = consumer.source.search(search_of({"mail": 0}))
+    assert (second.taken, second.has_more, second.is_partial, second.read) == (1, False, False, 21)
     assert consumer.numbers == [10_000, 10_001, 10_002, 10_004]
     assert {(each.queue, each.redelivered) for each in consumer.got} == {(QUEUE.name, False)}
     assert consumer.source.unsettled == 5

@@ -123,6 +123,23 @@ def test_a_deep_rate_limited_backlog_is_shared_while_mails_pass_it(
     assert set(begun) <= set(ids[: len(begun) + 4 * 2 * MAX_WAITING])
 
 
+@pytest.mark.parametrize("broker", SEARCHING)
+def test_all_workers_share_a_second_rate_limited_backlog_behind_the_first(open_scene: OpenScene, broker: str) -> None:
+    scene = open_scene(broker)
+    scene.send("newsletter", count=DEPTH + BACKLOG)
+    scene.send("text", count=2 * DEPTH)
+    names = ("first", "second", "third")
+    for name in names:
+        start(scene, name, "default")
+    send_mail(scene)
+    wait_until(lambda: min(shares(scene, "texted")[name] for name in names) >= 20, 60)
+    before = shares(scene, "texted")
+    wait_until(lambda: (shares(scene, "texted") - before).total() >= 300, 60)
+    after = shares(scene, "texted") - before
+    assert min(after[name] for name in names) >= 70, after
+    send_mail(scene)
+
+
 def test_a_backlog_costs_redis_few_commands(open_scene: OpenScene, redis_url: str, tmp_path) -> None:
     with RedisServer(tmp_path / "redis") as server, open_scene(url=server.url()) as scene:
         for name in ("first", "second", "third", "fourth"):

@@ -35,6 +35,11 @@ def newsletter(self):
     note(event="begin", id=self.request.id, node=NODE)
 
 
+@app.task(name="tests.text", bind=True, rate_limit="10/s")
+def text(self):
+    note(event="texted", id=self.request.id, node=NODE)
+
+
 @app.task(name="tests.mail", bind=True)
 def mail(self):
     note(event="mailed", id=self.request.id, node=NODE)

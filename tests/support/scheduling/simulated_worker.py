@@ -169,14 +169,16 @@ class Source:
         read = queue[search.start : search.start + DEPTH]
         skippable = len(list(itertools.takewhile(lambda each: each.message.task in search.skippable, read)))
         counts: Counter[str] = Counter()
+        is_filled = False
         for stored in read:
             task = stored.message.task
-            if counts.total() < search.limit and counts[task] < search.rooms.get(task, search.default_room):
+            if not is_filled and counts[task] < search.rooms.get(task, search.default_room):
                 counts[task] += 1
+                is_filled = counts.total() == search.limit or counts[task] == search.rooms.get(task)
                 queue.remove(stored)
                 self.deliver_stored(stored, search.queue)
         has_more = any(count == search.default_room for task, count in counts.items() if task not in search.rooms)
-        has_more = has_more or counts.total() == search.limit
+        has_more = has_more or is_filled
         return SearchResult(counts.total(), has_more, len(read) == DEPTH, len(read), skippable)
 
     def can_hand_back(self, queue: str) -> bool:
@@ -463,7 +465,7 @@ class Worker:
 
     def step(self) -> None:
         self.pool.step()
-        self.prefetch.apply(self.source, self.pacing.deferred)
+        self.prefetch.apply(self.source, self.dispatcher.deferred)
         self.pacing.update(self.source)
         self.source.pump()
         self.pool.step(only_new=True)

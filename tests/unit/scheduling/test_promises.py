@@ -186,6 +186,21 @@ def test_workers_share_a_deep_rate_limited_backlog_and_find_the_tasks_behind_it(
     assert set(world.started()) <= set(backlog[:70])
 
 
+@pytest.mark.parametrize("rate", ["6/m", "1/h"])
+def test_a_backlog_stays_in_its_queue_if_its_rate_is_lowered(tmp_path: Path, rate: str) -> None:
+    """Parked tasks would keep their delays, which can be days, after the rate has been raised again."""
+    world = World(tmp_path, can_release=True)
+    worker = world.start_worker("rate", rate="20/s")
+    world.send(HELD, 1_000, seconds=0)
+    world.run(5)
+    worker.rates.limit(HELD, rate)
+    world.run(15)
+    assert (world.parked, len(worker.waiting) <= 2 * look_ahead.MIN_RETURNABLE) == (0, True)
+    worker.rates.limit(HELD, "20/s")
+    world.run(60)
+    assert len(world.started()) == 1_000
+
+
 def test_a_search_begins_at_the_front_again_once_the_skipped_backlog_is_gone(tmp_path: Path) -> None:
     """Another worker or a purge has taken it, and the queue has filled again."""
     world = World(tmp_path, can_release=True)

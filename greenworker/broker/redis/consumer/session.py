@@ -238,7 +238,7 @@ class RedisSession:
         first = self._number
         self._number += search.limit
         queue = search.queue
-        pause_key = searched_key(queue, (task for task, room in search.rooms.items() if not room))
+        pause_key = searched_key(queue, search.passed)
         rooms: list[Any] = []
         for task, room in search.rooms.items():
             rooms += (task.encode(errors="replace"), -1 if task in search.skippable else room)
