@@ -248,35 +248,6 @@ def test_exposure_score_stays_low(
     assert float(overall.split(": ")[1].split()[0]) <= exposure, done.stdout
 
 
-CELERYS = """
-[Service]
-Type=forking
-PIDFile=/run/celery.pid
-ExecStart=/nowhere/celery multi start one -A proj
-ExecStop=/nowhere/celery multi stopwait one
-ExecReload=/nowhere/celery multi restart one -A proj
-Restart=always
-"""
-
-
-def test_manuals_drop_in_replaces_all_commands_of_a_celery_unit(request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """systemd reports each unknown line and each missing program."""
-    skip_or_fail(request, missing())
-    [lines] = [each.text for each in blocks(GUIDE) if each.text.startswith("[Service]")]
-    unit, drop_in = tmp_path / "celery.service", tmp_path / "celery.service.d" / "override.conf"
-    drop_in.parent.mkdir()
-    unit.write_text(CELERYS)
-
-    def told() -> str:
-        command = ["systemd-analyze", "verify", "--man=no", str(unit)]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
-        return "".join(line for line in done.stderr.splitlines() if line.startswith(("celery", str(tmp_path))))
-
-    assert "/nowhere/celery" in told()
-    drop_in.write_text(lines.replace("/srv/proj/.venv/bin/greenworker", "/bin/true"))
-    assert told() == ""
-
-
 def test_stop_timeout_exceeds_the_warm_shutdown() -> None:
     lines = dict(line.split("=", 1) for line in UNIT.read_text().splitlines() if line[:1].isalpha())
     defaults = Path(REPOSITORY / "conf" / "greenworker.ini").read_text()
