@@ -14,14 +14,21 @@ from typing import Any
 
 from greenworker.bootsteps import Step
 from greenworker.catalog import brokers, celery, green, integrations, runs
+from greenworker.catalog.guard import parse_version
 from greenworker.catalog.integrations import INTEGRATIONS
-from greenworker.catalog.rows import Kind, Row
+from greenworker.catalog.rows import Row
 from greenworker.consumer.steps import STEPS as CONSUMER_STEPS
 from greenworker.supervisor.web.metrics import METRICS
 from greenworker.worker.steps import STEPS as WORKER_STEPS
 
 PAGES = Path(__file__).resolve().parents[2] / "docs"
 MARK = re.compile(r"(<!-- (.+), made by scripts/generate -->\n\n)(?:.+\n)+")
+OTHER_CATALOG_TABLES = (
+    ("green.py", "Sockets, locks, threads, subprocesses and asyncio in green threads", green.ROWS),
+    ("runs.py", "Signals, logging, forks and the state that each run has to itself", runs.ROWS),
+    ("brokers.py", "The clients of the brokers", brokers.ROWS),
+    ("celery.py", "Celery's tasks, tracer, result backends and pools", celery.ROWS),
+)
 
 
 def files() -> dict[str, Callable[[], str]]:
@@ -54,11 +61,19 @@ def _integration_reasons() -> Iterator[str]:
         yield f"| {names} | {reason} | {loss}. |"
 
 
-def _patches(rows: tuple[Row, ...]) -> Iterator[str]:
-    yield from ("| Name and tested versions | What changes | Why | Without it |", "|---|---|---|---|")
-    for row in rows:
-        required = "**Required.** " if row.kind is Kind.REQUIRED else ""
-        yield f"| `{row.name}`, {row.tested} | {row.change} | {_reason(row)} | {required}{row.loss}. |"
+def _other_catalog_tables() -> Iterator[str]:
+    yield from ("| File | What its changes concern | Tested versions |", "|---|---|---|")
+    for file, subject, rows in OTHER_CATALOG_TABLES:
+        yield f"| `{file}` | {subject} | {', '.join(_tested_versions(rows))} |"
+
+
+def _tested_versions(rows: tuple[Row, ...]) -> list[str]:
+    """Return each package with the widest range of versions that one of the rows names."""
+    oldest_first = sorted((row.tested for row in rows), key=lambda tested: parse_version(tested.oldest))
+    widest: dict[str, str] = {}
+    for tested in oldest_first:
+        widest.setdefault(tested.package, str(tested))
+    return sorted(widest.values(), key=str.lower)
 
 
 def _reason(row: Row) -> str:
@@ -88,8 +103,5 @@ TABLES: Mapping[str, Callable[[], Iterator[str]]] = {
     "steps": _steps,
     "integrations": _integrations,
     "reasons for integrations": _integration_reasons,
-    "patches for green threads": partial(_patches, green.ROWS),
-    "patches for runs": partial(_patches, runs.ROWS),
-    "patches of brokers' clients": partial(_patches, brokers.ROWS),
-    "patches of Celery": partial(_patches, celery.ROWS),
+    "other tables of the catalog": _other_catalog_tables,
 }
