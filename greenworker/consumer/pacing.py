@@ -32,6 +32,7 @@ from greenworker.consumer.queues import ConsumedQueues, Prefetch
 from greenworker.consumer.strategy import Intake
 from greenworker.execution.request import Stage
 from greenworker.scheduling.look_ahead import MIN_IN_ORDER, MIN_KEPT, ORDER_HORIZON, LookAhead, Returning
+from greenworker.scheduling.waits import RATE
 from greenworker.settings.baseline import baseline_of
 
 HORIZON = 2.0  # seconds of work
@@ -232,8 +233,7 @@ class Pacing:
                 is_fixed=is_fixed,
                 keeps_order=isinstance(self._pacer, OrderedPacer),
             )
-        can_search = can_release and self._look_ahead is not None and not self._is_strict
-        parts.services.dispatcher.takes_rate_backlogs = not can_search
+        parts.services.dispatcher.can_search = can_release and self._look_ahead is not None and not self._is_strict
 
     def _keeps_order(self) -> bool:
         """Return whether other processes of this worker share its queues, and there is an order to keep."""
@@ -307,7 +307,10 @@ class Pacing:
         if self._look_ahead is None:
             return
         prefetch = self._prefetch.target()
-        backlogs = services.scheduler.backlogs()
+        backlogs = [
+            row._replace(waiting=0) if row.held_by is RATE and services.dispatcher.takes_backlog(row.task) else row
+            for row in services.scheduler.backlogs()
+        ]
         if services.fair is not None:
             backlogs = services.fair.for_look_ahead(backlogs)
         plan = self._look_ahead.review(

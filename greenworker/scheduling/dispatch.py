@@ -76,7 +76,7 @@ class Dispatcher:
         self.started: Mapping[str, int] = executor.started
         self.released: OrderedDict[Identity, bool] = OrderedDict()
         self.release_count = 0  # in total
-        self.takes_rate_backlogs = True  # otherwise the worker leaves them in their queues: see scheduling/look_ahead
+        self.can_search = False  # whether the worker finds the tasks behind a backlog: see scheduling/look_ahead
         self._pool = pool
         self._scheduler = scheduler
         self._soft_limit_error = executor.soft_limit_error
@@ -110,9 +110,16 @@ class Dispatcher:
     @property
     def waiting_for_rates(self) -> int:
         """The number of rate-limited requests that the worker has taken to get at the tasks behind them."""
-        if not (self._rates.by_task and self._pool.pending and self.takes_rate_backlogs):
+        if not (self._rates.by_task and self._pool.pending):
             return 0
-        return sum(self._scheduler.rate_backlogs().values())
+        return sum(self._taken_backlogs().values())
+
+    def takes_backlog(self, task: str) -> bool:
+        """Return whether to take a name's rate-limited backlog. More workers would not speed up a shared rate."""
+        return not self.can_search or self._rates.is_shared(task)
+
+    def _taken_backlogs(self) -> dict[tuple[str, str], int]:
+        return {key: count for key, count in self._scheduler.rate_backlogs().items() if self.takes_backlog(key[0])}
 
     # --- in the loop --------------------------------------------------------------------------------------------
 
@@ -291,9 +298,9 @@ class Dispatcher:
 
     def park_rate_backlogs(self) -> None:
         """Park the least urgent of the requests that wait for a rate limit, while they are too many."""
-        if not (self._can_park and self._rates.by_task and self.takes_rate_backlogs):
+        if not (self._can_park and self._rates.by_task):
             return
-        counts = self._scheduler.rate_backlogs()
+        counts = self._taken_backlogs()
         rates = self._rates.by_task
         sizes = self._scheduler.message_sizes()
         total = sum(counts.values())

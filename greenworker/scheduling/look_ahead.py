@@ -11,7 +11,7 @@ A backlog belongs on the broker, where other workers can take it and autoscalers
 * RabbitMQ and kombu's transports cannot search. If tasks there wait for results and none finishes, their subtasks may
   be behind the backlog, so the worker takes it.
 * A rate limit never holds up other tasks. A search that has read only rate-limited tasks therefore goes on behind them.
-  A worker that cannot search takes such a backlog, and parks what is too much (scheduling/dispatch).
+  If the worker cannot search, or if all workers share the rate, scheduling/dispatch takes such a backlog instead.
 """
 
 from __future__ import annotations
@@ -178,8 +178,6 @@ class LookAhead:
     def _is_held(self, row: Backlog) -> bool:
         if not row.waiting:
             return False
-        if row.held_by is RATE:
-            return self._returning is Returning.RELEASE and not self._is_strict  # only then can it search
         if row.held_by is None or row.held_by is SLOT:
             return not self._is_fixed and (row.held_by is SLOT or row.waited >= HELD_AFTER)
         return True

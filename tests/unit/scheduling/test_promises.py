@@ -16,8 +16,6 @@ from greenworker.broker.search import DEPTH
 from greenworker.execution.outcome import Revoked
 from greenworker.scheduling import look_ahead
 from greenworker.scheduling.gates.limiter import HOLD_TIMEOUT
-from greenworker.scheduling.scheduler import Backlog
-from greenworker.scheduling.waits import RATE
 from tests.support.scheduling.simulated_worker import FLOWING, HELD, OTHER, STEP, STOPPING, World
 from tests.support.tiers import quick_only
 
@@ -214,20 +212,16 @@ def test_a_search_begins_at_the_front_again_once_the_skipped_backlog_is_gone(tmp
     assert world.started(OTHER) == tasks
 
 
-@pytest.mark.parametrize("is_strict", [False, True])
-def test_a_rate_limits_its_queue_only_if_the_worker_may_search(is_strict: bool) -> None:
-    row = Backlog(HELD, "celery", 50, RATE, waited=1, size=1, running=0, received=50, ended=0, awaits_results=False)
-    plan = look_ahead.LookAhead(look_ahead.Returning.RELEASE, 10**9).review(
-        0.0,
-        [row],
-        prefetch=100,
-        is_full=False,
-        free_slots=10,
-        count_unsettled=lambda: {"celery": 50},
-        can_hand_back=bool,
-        is_strict=is_strict,
-    )
-    assert bool(plan.limits) == bool(plan.searches) == (not is_strict)
+@pytest.mark.parametrize("can_search", [False, True])
+def test_a_rate_limited_backlog_stays_in_its_queue_only_if_the_worker_searches(tmp_path: Path, can_search) -> None:
+    world = World(tmp_path, can_release=True)
+    worker = world.start_worker("rate")
+    worker.dispatcher.can_search = can_search
+    world.send(HELD, BACKLOG)
+    tasks = world.send(OTHER, seconds=0)
+    world.run(5)
+    assert world.started(OTHER) == tasks
+    assert (len(world.queues["celery"]) > BACKLOG / 2) == can_search
 
 
 def test_a_rate_limit_never_delays_other_names(world: World) -> None:
