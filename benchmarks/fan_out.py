@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import resource
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 
-from benchmarks.filling import Template, open_feed
+from benchmarks.filling import open_feed
 from benchmarks.hosts import ALL_HEALTHY, HANGING, Hosts
 from benchmarks.memory import MEGABYTE
 from benchmarks.mixed import PSS
@@ -115,11 +113,5 @@ def _delivering(
 def fill(broker: str, urls: Sequence[str], count: int) -> None:
     """Put ``count`` of Celery's messages on Redis, for each of the ``urls`` in turn."""
     with open_feed(broker) as feed:
-        templates = [_with_own_tag(feed.template(TASK, [url])) for url in urls]
+        templates = [feed.template(TASK, [url]) for url in urls]
         feed.send([templates[number % len(urls)].copies([number])[0] for number in range(count)])
-
-
-def _with_own_tag(template: Template) -> Template:
-    """Give each copy its own delivery tag. kombu counts prefetched messages by their tags, and would take them all."""
-    tag = json.loads(template.message)["properties"]["delivery_tag"]
-    return replace(template, message=template.message.replace(tag.encode(), template.task_id.encode()))

@@ -6,6 +6,7 @@ ids of their own, a hundred times as fast.
 
 from __future__ import annotations
 
+import json
 import socket
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -97,7 +98,10 @@ class RedisFeed:
 
     def template(self, task: str, arguments: Sequence[Any], *, durable: bool = True) -> Template:
         sent = self._app.send_task(task, arguments)
-        return Template(self._client.lpop(QUEUE), sent.id)
+        message = self._client.lpop(QUEUE)
+        # Each copy needs its own delivery tag: kombu counts prefetched messages by their tags, and would take them all.
+        tag = json.loads(message)["properties"]["delivery_tag"]
+        return Template(message.replace(tag.encode(), sent.id.encode()), sent.id)
 
     def send(self, messages: list[bytes]) -> None:
         self._client.lpush(QUEUE, *messages)
