@@ -17,6 +17,7 @@ from benchmarks.brokers import Brokers
 from benchmarks.cells import (
     CHILDREN_4,
     DJANGO,
+    OURS,
     PREFORK,
     PREFORK_4,
     PROJECT,
@@ -33,7 +34,7 @@ from benchmarks.stand import Stand
 from benchmarks.trial import Trial
 
 SAME = "same"  # for --against: the same code twice, which shows the error of the method
-RELEASE_6, RELEASE_7 = "be3a995bd0", "4f91fae482"
+RELEASE_2, RELEASE_6, RELEASE_7 = "f77a41fdce", "be3a995bd0", "4f91fae482"
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +64,15 @@ PAIRS = {
     ),
     "empty-rabbitmq": Pair(
         "The same on RabbitMQ", PROJECT, f"{PROJECT}@{RELEASE_6}", "noop", 80_000, "rabbitmq", has_database=False
+    ),
+    "empty-app": Pair(
+        "An empty task of the own App on RabbitMQ, against 0.2.0",
+        OURS,
+        f"{OURS}@{RELEASE_2}",
+        "noop",
+        100_000,
+        "rabbitmq",
+        has_database=False,
     ),
     "child-noop": Pair(
         "An empty task in 4 child processes, against prefork",
