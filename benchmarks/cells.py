@@ -60,6 +60,7 @@ THREADED_POOLS = tuple(name for name in DJANGO_POOLS if "prefork" not in name)
 SHORT_TASK_POOLS = (PREFORK(2), PREFORK(32), *THREADED_POOLS)  # more children only compete for the cores
 WIDE_POOLS = (*map(PREFORK, (32, 48, 64, 90)), *THREADED_POOLS)  # two children would deliver ten webhooks a second
 NO_FLAGS, CELERY_NO_FLAGS, BEST_FIXED = "greenworker (no flags)", "celery (no flags)", "celery (-c 20)"
+TUNED = ("greenworker (-c 20)", BEST_FIXED)  # for a service that takes twenty calls at once
 CELERY_THREADS, THREAD_SAFE = "celery (-P threads -c N)", "greenworker (--thread-safe -c N)"
 GRAPH_THREADS, GRAPH_THREAD_SAFE = "celery (LangGraph, -P threads)", "greenworker (LangGraph, --thread-safe)"
 TWO_CHILDREN, PREFORK_2 = "greenworker (--children 2)", "celery (-c 2)"
@@ -74,6 +75,14 @@ MANY_TASKS = "greenworker (200 names)"
 CELERYS = ("celery", "celery (shared backend)")
 RABBITMQ_PEERS = (*CELERYS, "celery (default flags)", "dramatiq", "dramatiq (default middleware)", "taskiq")
 REDIS_PEERS = (*CELERYS, "dramatiq", "dramatiq (default middleware)", "taskiq", "huey", "arq", "saq", "rq")
+GREEN_POOLS = (  # ours and the peers', each with its fastest settings
+    OURS,
+    "greenworker (eventlet)",
+    "celery (shared backend)",
+    "celery (eventlet, shared backend)",
+    "dramatiq",
+    "taskiq",
+)
 SHARED_BACKEND = (
     "Celery makes an object for its results' backend for each task, also where there is none, unless the setting "
     "`result_backend_thread_safe` lets its greenlets share one. It is off by default, and has no flag."
@@ -330,10 +339,12 @@ def overload_cell(title: str, goals: Sequence[Goal], task: str, count: int, dela
     )
 
 
-def hazard_cell(title: str, goals: Sequence[Goal], service: Service, count: int, **options: Any) -> Cell:
+def hazard_cell(
+    title: str, goals: Sequence[Goal], service: Service, count: int, tuned: Sequence[str] = (), **options: Any
+) -> Cell:
     """``options`` are those of ``hazards.backlog``."""
     measure = partial(hazards.backlog, service=service, count=count, **options)
-    return Cell(title, measure, (NO_FLAGS, CELERY_NO_FLAGS), goals, once=True)
+    return Cell(title, measure, (NO_FLAGS, CELERY_NO_FLAGS, *tuned), goals, once=True)
 
 
 def live_cell(title: str, most_wait: float, service: Service, arrivals: live.Arrivals, **options: Any) -> Cell:
@@ -491,7 +502,7 @@ CELLS = {
     "partner": Cell(
         "Call a 200 ms server that takes 20 calls at once",
         partial(overload.backlog, task="partner", count=1_000, capacity=20),
-        (NO_FLAGS, CELERY_NO_FLAGS, BEST_FIXED),
+        (NO_FLAGS, CELERY_NO_FLAGS, *TUNED),
         (
             Goal("% of the tasks fail", read(NO_FLAGS, FAILED), most=1),
             Goal("times the rate of the best fixed -c", ratio(NO_FLAGS, BEST_FIXED, SUCCEEDED), least=0.7),
@@ -509,6 +520,7 @@ CELLS = {
         (loses(8), reaches(60)),
         Service(capacity=20),
         2_000,
+        tuned=TUNED,
         time_limit=30,
     ),
     "notify-workers": hazard_cell(
@@ -638,6 +650,12 @@ CELLS = {
         note="The worker has caught up when the queued tasks have started, and no other has been waiting for more "
         "than a second. The seconds count from its command. A run is wrong if it used another customer's key, or "
         "was lost or repeated.",
+    ),
+    "empty": Cell(
+        "Empty tasks on RabbitMQ, in each green pool",
+        rates.empty_tasks,
+        (*GREEN_POOLS[:2], PROJECT, *GREEN_POOLS[2:]),
+        note=SHARED_BACKEND,
     ),
     "amqp-noop": Cell(
         "Empty tasks on RabbitMQ",
@@ -816,8 +834,8 @@ CELLS = {
     ),
     "memory": Cell(
         "Memory per sleeping task (kB), by concurrency",
-        partial(memory.by_tasks, counts=(1_000, 3_000, 10_000)),
-        (OURS, "celery", "dramatiq", "taskiq", "bare greenlets"),
+        partial(memory.by_tasks, counts=(1_000, 10_000)),
+        (*GREEN_POOLS, "bare greenlets"),
         (Goal("times a bare greenlet, 10,000 at once", dearer_than("bare greenlets", "10,000"), most=1.3),),
         once=True,
     ),

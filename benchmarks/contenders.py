@@ -186,6 +186,7 @@ CONTENDERS = {
         for size in sizes
     },
     "greenworker (no flags)": Contender("greenworker", f"greenworker {OFFICE}", all_processors=True),
+    "greenworker (-c 20)": Contender("greenworker", f"greenworker {OFFICE} -c 20", all_processors=True),
     "celery (no flags)": Contender("celery-django", f"celery {OFFICE}", package="celery", all_processors=True),
     "celery (-P gevent -c 500)": Contender(
         "celery-django", f"celery {OFFICE} -P gevent -c 500", package="celery", all_processors=True
@@ -208,6 +209,7 @@ CONTENDERS = {
     "greenworker (SQLAlchemy, 2)": Contender("greenworker", f"greenworker {SQLALCHEMY}"),
     "celery (SQLAlchemy, 2)": Contender("greenworker", f"celery {SQLALCHEMY}", package="celery"),
     "greenworker": _GREENWORKER,
+    "greenworker (eventlet)": replace(_GREENWORKER, command=f"{GREENWORKER} -P eventlet"),
     "greenworker (Celery project)": replace(
         _GREENWORKER, command=GREENWORKER.replace("apps.greenworker:app", "apps.celery"), app="celery"
     ),
@@ -252,6 +254,12 @@ CONTENDERS = {
     },
     "celery": _CELERY,
     "celery (shared backend)": replace(_CELERY, command=_CELERY.command.replace("apps.celery", "apps.celery_shared")),
+    "celery (eventlet, shared backend)": replace(
+        _CELERY,
+        environment="celery-eventlet",
+        command=_CELERY.command.replace("apps.celery", "apps.celery_shared").replace("gevent", "eventlet"),
+        package="celery",
+    ),
     "celery (default flags)": Contender(environment="celery", command=CELERY, app="celery", takes_celerys=True),
     "celery (prefork, 4)": Contender(
         environment="celery",

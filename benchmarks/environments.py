@@ -32,6 +32,7 @@ WITH_LANGGRAPH = f"{OWN}-langgraph"  # likewise
 REQUIREMENTS = {
     "arq": ("arq", "httpx"),
     "celery": ("celery[redis]", "gevent"),
+    "celery-eventlet": ("celery[redis]", "eventlet"),
     "celery-django": ("celery[redis]", "gevent", "psycopg-pool", *DJANGO),
     "django-tasks-db": ("django-tasks-db[compat]", "psycopg[binary]"),
     "dramatiq": ("dramatiq[gevent,rabbitmq,redis]", "requests"),

@@ -14,7 +14,7 @@ from benchmarks.services import SPENT, Service
 from benchmarks.trial import Figures, Trial
 
 MEDIAN = "median wait in s"
-P95 = "95th percentile"
+P95 = "wait in s, 95th percentile"
 UNSTARTED = "not started"
 ACCOUNTS = 20
 GRACE = 15.0  # seconds after the last task was sent

@@ -8,33 +8,28 @@ from html import escape
 
 from packaging.version import Version
 
-from benchmarks import deploys, fan_out, live, postgresql, record, slow_calls, streams
+from benchmarks import deploys, fan_out, postgresql, record, scale_out, slow_calls
 from benchmarks.cells import (
     ALL_CORES,
     CELLS,
     DJANGO,
     DJANGO_POOLS,
-    EIGHT_PROCESSES,
-    NAMED_WORKERS,
     NO_DISK,
     NO_FLAGS,
     OURS,
     PREFORK,
-    SAME_SLOTS,
-    STREAMING,
     THREADED_POOLS,
     over_best_celery,
 )
 from benchmarks.contenders import FAN_OUT_SLOTS, SHOP_POOLS
-from benchmarks.cores import AFTER_LOAD, AFTER_TASKS, AT_START, START_CPU
-from benchmarks.hazards import BUDGET_MB, ENDED, LOST, PEAK
+from benchmarks.hazards import BUDGET_MB, LOST, PEAK
+from benchmarks.losses import LOSSES
 from benchmarks.mixed import PSS
-from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
+from benchmarks.overload import SUCCEEDED
 from benchmarks.rates import CPU, TASKS
 from benchmarks.record import Measured
 from benchmarks.tables import number
 from benchmarks.trial import Figures
-from benchmarks.waiting import P50, P99
 from tests.support.worker import REPOSITORY
 
 PAGE = "docs/explanation/performance.md"
@@ -64,7 +59,7 @@ Compare only the figures of one benchmark, because the [machine and its speed](#
 A new worker has to learn [which tasks can run green](isolation.md#how-auto-decides), and
 [how many at once](concurrency.md). So each table says whether greenworker had learned anything before the measurement
 began, and which version was measured.
-{fan_out}
+{fan_out}{overhead}
 ## A Django project
 
 An unchanged project drains a backlog, with PostgreSQL, Redis as broker and result backend, late acks and `-l info`.
@@ -78,36 +73,14 @@ That memory includes two children, which exit once they have been idle for a min
 ![The rate and the memory of each worker, for webhooks over HTTP and over HTTPS](performance.svg)
 
 "Times Celery's best" is for one process, and for `--processes auto`. The web server and the databases share the two
-cores with the workers. One process is limited by its core, so the ratio falls on a slower machine: on one where
-Celery's best was a quarter slower, it was 0.7 over plain HTTP.
+cores with the workers. One process is limited by its core, so the ratio depends on the machine. **Over plain HTTP, it
+has been between 0.7 and 1.1 on our machines.**
 
 The web server takes 200 ms. Over HTTPS, Celery parses the CA certificates for each call, and greenworker
-[does not](../how-to/http-clients.md). OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at that.
-With a current OpenSSL, the lead is much smaller, as `scripts/bench django-https-conda` shows. A project that shares one
-client avoids the cost in Celery too. Handshakes that cost more than X25519 with P-256 also narrow the lead.
-{cores}{named}{kept}{overload}{hazards}{live}{slow_calls}{deploys}{streams}{postgresql}
-## Overhead
-
-Lower figures are better here.
-
-{table}
-
-## Other costs
-
-These benchmarks show further cases in which greenworker does worse. Run one with `scripts/bench NAME` if it resembles
-your work.
-
-- **`child-noop`:** An empty task in a child process takes more CPU time than in prefork.
-- **`invoice`, `report`:** A backlog of short tasks that query or compute drains a little more slowly than in prefork.
-- **`streams-requests`, `streams-async`:** Reading many streamed answers takes more CPU time than in Celery's
-  threads, arq or Taskiq. Each chunk wakes the process, and passes through gevent's event loop.
-- **`django-raw-wait`:** Without `-c`, tasks that run raw SQL and then wait are slower than in a large prefork pool.
-  Each [keeps its connection](../how-to/connections.md#tasks-that-keep-their-connections), and the worker has only 20.
-- **`notify-workers`:** Several workers on one small service cause more refused calls, because each finds the limit for
-  itself.
-- **`order-redis`:** With several processes, tasks start further out of order than in prefork.
-- **`fleet`:** A worker runs more Redis commands than Celery does, for each task and while it is idle.
-
+[does not](../how-to/http-clients.md). OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at that. A
+project that shares one client avoids the cost in Celery too. Handshakes that cost more than X25519 with P-256 also
+narrow the lead.
+{slow_calls}{hazards}{scale_out}{deploys}{postgresql}{losses}{others}
 ## Method
 
 `scripts/bench NAME` repeats a row, with all contenders and the spread, and `--report` puts it on this page.
@@ -136,7 +109,6 @@ to keep its core busy.
 The rate counts the successful deliveries in {measured:g} s of a backlog, after the same warm-up for all workers. With
 a `Session`, Celery and Dramatiq get {session_warmup:g} s instead, because they load the CA certificates for each new
 connection. The memory is that of all processes (PSS), including the child in which greenworker examines the task.
-greenworker had the changes that the [changelog](../../CHANGELOG.md) lists as unreleased.
 """
 HEALTHY_HOSTS = """\
 In `scripts/bench fan-out`, all hosts are healthy. The `httpx.Client` may open and keep `-c` connections,
@@ -155,43 +127,16 @@ FAN_OUT_TABLES = {
     "fan-out-hosts": (BROKEN_HOSTS, (fan_out.SLOTS, fan_out.RATE, fan_out.DELIVERY_CPU, PSS, fan_out.FAILED)),
     "fan-out-5000": (SILENT_HOSTS, (fan_out.SECONDS, fan_out.TOTAL_CPU, PSS)),
 }
-CORES = """
-## Eight processes
+OVERHEAD = """
+## What a task costs
 
-The worker [imports the project once](../how-to/several-workers.md#using-all-cores-of-one-machine) and forks its
-processes. They share less memory as they run, so it is measured again after 20,000 ORM updates.
-Each of the eight has a child process, in which its tasks begin. That makes twice as many processes as in prefork,
-until the tasks have gone green and the children have exited.
+The worker has one core and a concurrency of 1,000, and RabbitMQ has the other core. greenworker runs its own App on
+gevent, unless the row says otherwise. The others are tuned: Celery has `result_backend_thread_safe` and no gossip,
+mingle or heartbeats, Dramatiq runs on gevent without middleware, and Taskiq on uvloop.
 
-{table}
-"""
-NAMED = """
-## Named workers
-
-The project with 100 MB more to import runs beat and several workers, each with its own queue and `-c 2`. greenworker
-runs them as [one service](../how-to/named-workers.md). Celery runs them as separate programs, which is usual, or forked
-from one import by a small launcher, which neither restarts nor reloads them. The tasks are ORM updates, divided equally
-between the workers.
-
-{table}
-"""
-KEPT = """
-## Tasks that keep their connection
-
-Raw SQL makes a task [keep its database connection](../how-to/connections.md#tasks-that-keep-their-connections), unless
-you set `share_database_connections = always`. Without that and without `-c`, the worker has 20 connections, so it is
-slower than 32 processes. The last column is the same task without raw SQL. Tasks per second:
-
-| Task | greenworker | greenworker `-c 32` | prefork `-c 32` | greenworker, `always` | only the ORM | `scripts/bench` |
-|---|---:|---:|---:|---:|---:|---|
-{rows}
-"""
-OVERLOAD = """
-## Tasks written for prefork
-
-The project of [Services with limits](#services-with-limits) drains a backlog of tasks that may fail or slow down when
-too many run at once. Both workers run without flags, so with early acks, and Celery with one child per core.
-The figures include the time that greenworker needs to adapt.
+`scripts/bench empty` drains a backlog of tasks that do nothing. `scripts/bench memory` lets 1,000 or 10,000 tasks sleep
+at once, and divides the growth of the resident memory by their number. An open HTTPS call takes far more, as the table
+above shows.
 
 {table}
 """
@@ -199,38 +144,23 @@ HAZARDS = """
 ## Services with limits
 
 Another Django project has tasks that catch their errors, so a refused call is lost work that looks like a success.
-A call takes 200 ms and times out after 5 s, unless the row says otherwise. Both workers start without flags,
-and greenworker's `memory_budget` is {budget} MB. A round ends with the backlog, or after 15 s unless the
+A call takes 200 ms and times out after 5 s. The workers have only the flags that are shown, and
+greenworker's `memory_budget` is {budget} MB. A round ends with the backlog, or after 15 s unless the
 row needs longer. Until a task has been [examined](isolation.md#which-task-names-go-green), it runs at prefork's rate.
 
 {table}
 """
-LIVE = """
-## Live traffic
-
-Here the tasks of that project arrive over time, for twenty accounts. The figures are the seconds from sending a task to
-its start, after a warm-up and without the tasks of a refused account. A task that has not started
-{grace:.0f} s after the last was sent counts with its wait until then. Celery without flags runs one task per core,
-which most of this traffic exceeds.
-
-{table}
-
-The warm-up matters for long tasks, because the worker raises its concurrency only as their runs end, whereas Celery's
-gevent pool starts at its full `-c`. In `live-blip-early`, the outage comes while the worker is still catching up with
-its start, so the waits are much longer.
-"""
 SLOW_CALLS = """
 ## Calls to a language model
 
-A Celery project calls a local stand-in for a language model through the `openai` SDK, with one global client. All N
-calls are queued on Redis before the worker starts. The worker has two cores, and the
+A Celery project calls a local stand-in for a language model, through the `openai` SDK with one global client or through
+LangGraph. All calls are queued on Redis before the worker starts, and N is 100. The worker has two cores, and the
 seconds count from its command. The memory is that of all its processes (PSS).
 
 {table}
 
 A worker that finds out by itself starts with two calls, and adds one for each call that succeeds, so slow calls make it
-grow slowly. `--min-concurrency` alone runs the calls in child processes until the task has been examined. The SDK's
-client opens at most 1,000 connections by default, so the project raises that limit for `scripts/bench slow-calls-2000`.
+grow slowly. `--min-concurrency` alone runs the calls in child processes until the task has been examined.
 """
 DEPLOYS = """
 ## Starts and deploys
@@ -248,20 +178,31 @@ seconds count from the worker's command. A run is wrong if it used another custo
 {version}
 At the first start, the worker had learned nothing. The later ones began with what it had stored on the broker.
 """
-STREAMS = """
-## Streamed answers
+SCALE_OUT = """
+## Several workers
 
-Each task reads one stream over HTTP, and one process on one core reads {rate:,.0f} chunks a second in all. The delays
-are from the server's write until the task has the line. Taskiq runs on uvloop, and arq on the standard event loop.
-Other work shared the machine. `scripts/bench --pairs` compares the CPU times more precisely.
+In `scripts/bench scale-out`, up to four workers drain a backlog of exports that sleep, each in two child processes. The
+broker is Redis, unless the row names another. The autoscaler reads the queue's length every three seconds, as KEDA
+would.
 
 {table}
-
-greenworker spends more CPU time on a chunk than the others. Here each chunk wakes the process, and passes through
-gevent's event loop as well as asyncio's. With httpx, `[worker] time_breakdown = no` saves about a twentieth.
 """
 POSTGRESQL = """
 ## PostgreSQL as the broker
+
+The server runs with `fsync` off. The other queues keep a record of each task, and greenworker does not.
+
+{table}
+"""
+LOSING = """
+## Where it loses
+
+The other worker is Celery's prefork pool, unless the row names another.
+
+{table}
+"""
+OTHERS = """
+## Other benchmarks
 
 {table}
 """
@@ -285,48 +226,39 @@ def write() -> None:
 
 def _page(cells: Mapping[str, Measured]) -> str:
     measured = {name: cells[name] for name in CELLS if name in cells and _has_enough_rounds(cells[name])}
-    django = {name: cell for name, cell in measured.items() if DJANGO in cell.contenders}
-    overload = {name: cell for name, cell in measured.items() if NO_FLAGS in cell.contenders}
-    others = {name: cell for name, cell in measured.items() if name not in {*django, *overload}}
-    hazards = {name: cell for name, cell in overload.items() if LOST in cell.medians().get(NO_FLAGS, ())}
-    traffic = {name: cell for name, cell in overload.items() if live.P95 in cell.medians().get(NO_FLAGS, ())}
-    overload = {name: cell for name, cell in overload.items() if name not in hazards and name not in traffic}
-    kept = {name: cell for name, cell in django.items() if SAME_SLOTS in cell.contenders}
-    django = {name: cell for name, cell in django.items() if name not in kept}
-    eight = {name: cell for name, cell in others.items() if EIGHT_PROCESSES in cell.contenders}
-    named = {name: cell for name, cell in others.items() if NAMED_WORKERS in cell.contenders}
-    others = {name: cell for name, cell in others.items() if name not in eight and name not in named}
-    streamed = {name: others.pop(name) for name, cell in measured.items() if STREAMING in cell.contenders}
-    stream_rows = _overload_rows(streamed, (streams.CHUNK_CPU, PSS, P50, P99))
-    chunk_rate = streams.STREAMS / streams.CHUNK_INTERVAL
-    on_postgresql = {"postgresql": others.pop("postgresql")} if "postgresql" in others else {}
-    postgresql_rows = _overload_rows(on_postgresql, (TASKS, postgresql.WORKER_CPU, postgresql.SERVER_CPU))
-    slow = {name: others.pop(name) for name in measured if name.startswith("slow-calls")}
-    slow_rows = _overload_rows(slow, slow_calls.UNITS)
-    fanned_out = {name: others.pop(name) for name in FAN_OUT_SLOTS if name in others}
-    deployed = others.pop("deploys", None)
-    named_rows = _overload_rows(named, (AT_START, AFTER_LOAD, START_CPU), "Deployment")
-    eight_rows = _overload_rows(eight, (AT_START, AFTER_TASKS, START_CPU), "Project")
-    hazard_rows = _overload_rows(hazards, (SUCCEEDED, LOST, ENDED, PEAK))
-    live_rows = _overload_rows(traffic, (live.MEDIAN, live.P95, live.UNSTARTED))
+    others = dict(measured)
+
+    def take(names: Iterable[str]) -> dict[str, Measured]:
+        return {name: others.pop(name) for name in list(names) if name in others}
+
+    losses = take(LOSSES)
+    django = take(name for name, cell in others.items() if ALL_CORES in cell.contenders)
+    hazards = take(name for name, cell in others.items() if LOST in cell.medians().get(NO_FLAGS, ()))
+    slow = take(name for name in others if name.startswith("slow-calls"))
+    overhead = take(["empty", "memory"])
+    scaled = take(["scale-out"])
+    on_postgresql = take(["postgresql"])
+    postgresql_units = (TASKS, postgresql.WORKER_CPU, postgresql.SERVER_CPU)
     return TEXT.format(
-        fan_out=_fan_out_section(fanned_out),
-        live=LIVE.format(table=_table(live_rows, traffic), grace=live.GRACE) if traffic else "",
-        slow_calls=SLOW_CALLS.format(table=_table(slow_rows, slow)) if slow else "",
-        deploys=_deploys_section(deployed),
-        hazards=HAZARDS.format(table=_table(hazard_rows, hazards), budget=BUDGET_MB) if hazards else "",
-        postgresql=POSTGRESQL.format(table=_table(postgresql_rows, on_postgresql)) if on_postgresql else "",
-        streams=STREAMS.format(table=_table(stream_rows, streamed), rate=chunk_rate) if streamed else "",
-        cores=CORES.format(table=_table(eight_rows, eight)) if eight else "",
-        named=NAMED.format(table=_table(named_rows, named)) if named else "",
+        fan_out=_fan_out_section(take(FAN_OUT_SLOTS)),
+        overhead=_section(OVERHEAD, _overhead_rows(overhead), overhead),
         django=_table(_django_rows(django), django),
         most_children=_most_children(django),
-        kept=KEPT.format(rows=_table(_kept_rows(kept), kept)) if kept else "",
-        overload=OVERLOAD.format(table=_table(_overload_rows(overload), overload)) if overload else "",
-        table=_table(_rows(others), others),
+        slow_calls=_section(SLOW_CALLS, _worker_rows(slow, slow_calls.UNITS), slow),
+        hazards=_section(HAZARDS, _worker_rows(hazards, (SUCCEEDED, LOST, PEAK)), hazards, budget=BUDGET_MB),
+        scale_out=_section(SCALE_OUT, _scale_out_rows(scaled), scaled),
+        deploys=_deploys_section(others.pop("deploys", None)),
+        postgresql=_section(POSTGRESQL, _worker_rows(on_postgresql, postgresql_units), on_postgresql),
+        losses=_section(LOSING, _loss_rows(losses), losses),
+        others=_section(OTHERS, _rows(others), others),
         least=MIN_ROUNDS,
         places=_places(measured),
     )
+
+
+def _section(text: str, rows: Iterable[str], measured: Mapping[str, Measured], **fields: object) -> str:
+    """``text`` with its table, or nothing if none of its cells has been measured."""
+    return text.format(table=_table(rows, measured), **fields) if measured else ""
 
 
 def _table(rows: Iterable[str], measured: Mapping[str, Measured]) -> str:
@@ -385,12 +317,46 @@ def _pool(contender: str) -> str:
     return contender.removeprefix("celery (Django, ").removesuffix(")").replace(", ", " `-c ") + "`"
 
 
-def _kept_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
-    """A row for each task that keeps its connection."""
+def _overhead_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
+    """A row for each worker, with its figures in ``empty`` and in ``memory``."""
+    columns = {
+        "empty tasks/s": ("empty", TASKS),
+        CPU: ("empty", CPU),
+        "kB a task, 1,000 at once": ("memory", "1,000"),
+        "10,000 at once": ("memory", "10,000"),
+    }
+    medians = {name: cell.medians() for name, cell in measured.items()}
+    yield f"| Worker | {' | '.join(columns)} |"
+    yield f"|---|{'---:|' * len(columns)}"
+    for who in CELLS["empty"].contenders:
+        values = [medians.get(name, {}).get(who, {}).get(unit) for name, unit in columns.values()]
+        figures = " | ".join("" if value is None else number(value) for value in values)
+        yield f"| {who.replace(' (shared backend)', '').replace(', shared backend', '')} | {figures} |"
+
+
+def _scale_out_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
+    """A row for each figure, and a column for each worker."""
+    medians = measured["scale-out"].medians()
+    yield f"| Seconds | {' | '.join(medians)} |"
+    yield f"|---|{'---:|' * len(medians)}"
+    for unit in scale_out.UNITS:
+        yield f"| {unit.removeprefix('s ')} | {' | '.join(number(each[unit]) for each in medians.values())} |"
+
+
+def _loss_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
+    """A row for each loss. Of several other workers, each has its figure."""
+    yield "| Case | Figure | greenworker | The other worker | `scripts/bench` |"
+    yield "|---|---|---:|---:|---|"
     for name, cell in measured.items():
-        rates = {who: number(each[TASKS]) for who, each in cell.medians().items()}
-        figures = [rates.get(who, "failed") for who in CELLS[name].contenders]
-        yield f"| {_title(name, cell)} | {' | '.join(figures)} | `{name}` |"
+        loss, medians = LOSSES[name], cell.medians()
+        ours, others = (
+            ", ".join(
+                f"{number(medians[who][loss.unit]) if who in medians else 'failed'} {label}".rstrip()
+                for who, label in labels.items()
+            )
+            for labels in (loss.ours, loss.others)
+        )
+        yield f"| {loss.text} | {loss.unit} | {ours} | {others} | `{name}` |"
 
 
 def _fan_out_section(measured: Mapping[str, Measured]) -> str:
@@ -440,11 +406,9 @@ def _deploys_section(cell: Measured | None) -> str:
     return DEPLOYS.format(table="\n".join(rows), queued=deploys.QUEUED, version=_versions({"deploys": cell}))
 
 
-def _overload_rows(
-    measured: Mapping[str, Measured], units: tuple[str, ...] = (SUCCEEDED, FAILED, RUN_TIME), subject: str = "Task"
-) -> Iterator[str]:
+def _worker_rows(measured: Mapping[str, Measured], units: tuple[str, ...]) -> Iterator[str]:
     """A row for each task and worker."""
-    yield f"| {subject} | Worker | {' | '.join(units)} | `scripts/bench` |"
+    yield f"| Task | Worker | {' | '.join(units)} | `scripts/bench` |"
     yield f"|---|---|{'---:|' * len(units)}---|"
     for name, cell in measured.items():
         title = _title(name, cell)

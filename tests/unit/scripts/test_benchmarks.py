@@ -15,6 +15,7 @@ from benchmarks import calls, environments, mixed, overload, page, record
 from benchmarks.__main__ import choose, read_arguments
 from benchmarks.cells import ALL_GREEN, CELERY_NO_FLAGS, CELLS, DEFAULT, NO_FLAGS, OURS, PREFORK_32
 from benchmarks.contenders import find
+from benchmarks.losses import LOSSES
 from benchmarks.rates import CPU, TASKS
 from benchmarks.record import Measured, Rounds
 from benchmarks.session import Session, cpu_seconds
@@ -92,6 +93,7 @@ def test_results_round_trip_through_file_and_appear_on_page(tmp_path: Path) -> N
             "amqp-noop": measured({OURS: [10_000, 12_000, 11_000], **celery}, failing="dramatiq"),
             **{name: curve({CELLS[name].contenders[0]: {TASKS: 11_000, mixed.PSS: 123}}) for name in page.DRAWN},
             "memory": curve({OURS: {"1,000": 9.0, "10,000": 8.9}, "celery": {"1,000": 24.0, "10,000": 23.8}}),
+            "slots": curve({OURS: {"1,000": 90.0, "10,000": 89.0}, "celery": {"1,000": 240.0, "10,000": 238.0}}),
             "mixed": curve(
                 {
                     who: dict.fromkeys(CELLS["mixed"].shown, 1.0) | {mixed.PSS: megabytes}
@@ -104,7 +106,8 @@ def test_results_round_trip_through_file_and_appear_on_page(tmp_path: Path) -> N
     texts = {name: text() for name, text in page.files(record.read(path)).items()}
     assert "| greenworker | Celery | `scripts/bench` |" in texts[page.PAGE], "Dramatiq failed, so it has no column"
     assert "| CPU µs a task | 90.9 | 500 | `amqp-noop` |" in texts[page.PAGE]
-    assert "| at 10,000 | 8.9 | 23.8 | `memory` |" in texts[page.PAGE]
+    assert "| at 10,000 | 89 | 238 | `slots` |" in texts[page.PAGE]
+    assert "\n| greenworker |  |  | 9 | 8.9 |\n" in texts[page.PAGE]
     assert "\n|  | MB (PSS) | 111 | 888 |  |" in texts[page.PAGE]
     drawn = ElementTree.fromstring(texts[page.PLOT]).iter("{http://www.w3.org/2000/svg}text")
     assert {OURS, "11,000", "123"} <= {text.text for text in drawn}
@@ -156,13 +159,13 @@ def test_each_table_names_the_versions_of_its_rows() -> None:
 
 def test_each_table_says_what_the_worker_had_learned() -> None:
     recorded = record.read()
-    cells = {name: recorded[name] for name in (*page.DRAWN, "live-blip", "live-blip-early", "django-memory")}
+    cells = {name: recorded[name] for name in (*page.DRAWN, "live-blip-early", "django-memory")}
     cells["mixed"] = curve({DEFAULT: dict.fromkeys(CELLS["mixed"].shown, 1.0)})
     lines = page.files(cells)[page.PAGE]().splitlines()
     assert [line for line in lines if line.startswith("The worker had learned")] == [
         "The worker had learned nothing.",
-        "The worker had learned from 50 s of traffic in `live-blip` and 30 s of traffic in `live-blip-early`.",
-        "The worker had learned from about 300 tasks in `mixed`. In the other rows, it had learned nothing.",
+        "The worker had learned from 30 s of traffic in `live-blip-early`. In the other rows, it had learned nothing.",
+        "The worker had learned from about 300 tasks in `mixed`.",
     ]
 
 
@@ -173,7 +176,12 @@ def test_failed_runs_count_towards_neither_rate_nor_run_time() -> None:
     assert not list(goals("crawl", cell))
     assert [value for _, value in goals("crawl", curve({NO_FLAGS: ours, f"{NO_FLAGS}@abc": celery}))] == [1.5]
     text = page.files({**record.read(), "invoice": cell})[page.PAGE]()
-    assert "| greenworker | 1.5 | 25 | 200 | `invoice` |\n|  | celery | 1 | 0 | 100 |  |" in text
+    assert "| successful tasks/s | 1.5 | 1 | `invoice` |" in text
+
+
+@pytest.mark.parametrize("name", LOSSES)
+def test_each_loss_names_contenders_of_its_cell(name: str) -> None:
+    assert {*LOSSES[name].ours, *LOSSES[name].others} <= set(CELLS[name].contenders)
 
 
 def test_a_goal_whose_peer_did_not_run_is_left_out() -> None:
