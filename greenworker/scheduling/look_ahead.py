@@ -10,7 +10,7 @@ A backlog belongs on the broker, where other workers can take it and autoscalers
   kept.
 * RabbitMQ and kombu's transports cannot search. If tasks there wait for results and none finishes, their subtasks may
   be behind the backlog, so the worker takes it.
-* A rate limit never holds up other tasks. A search that has read only rate-limited tasks therefore goes on behind them.
+* A rate limit never holds up other tasks. While tasks wait for one, a search goes on behind the held task names.
   If the worker cannot search, or if all workers share the rate, scheduling/dispatch takes such a backlog instead.
 """
 
@@ -22,7 +22,6 @@ import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from greenworker.broker.search import DEPTH, Search, SearchResult
 from greenworker.scheduling.scheduler import Backlog
@@ -43,6 +42,7 @@ MIN_FOUND = 4  # messages of a name that one search may take; it doubles while s
 MAX_FOUND = 200  # of all names
 OVERLAP_DIVISOR = 4  # a search that goes on behind another reads this part of its messages again
 CURSOR_TIMEOUT = 30.0  # seconds after which the queue may have moved on by more than that
+FRONT_EVERY = 8  # searches
 MAX_LOOK_AHEAD = 2_000  # messages
 HELD_AFTER = 2.0  # seconds after which a task that waits only for the event loop counts as held
 RETURN_AFTER = 0.2  # seconds for which an excess may wait, since a concurrency limit may be rising quickly
@@ -76,11 +76,28 @@ class Plan:
     searches: list[Search] = field(default_factory=list)
 
 
-class Cursor(NamedTuple):
-    """The number of messages that the next search may skip, and when that was found."""
+@dataclass(slots=True)
+class Cursor:
+    """How far the searches past one set of task names have come."""
 
-    start: int
-    found_at: float
+    searched_at: float
+    skipped: int = 0  # messages
+    searches: int = 0
+
+    @property
+    def start(self) -> int:
+        """Where the next search begins. Some go back to the front, where a priority may have put a new message."""
+        return self.skipped if self.searches % FRONT_EVERY else 0
+
+    def advance(self, result: SearchResult) -> None:
+        """Move on behind what a search has read. The next one reads a part again, because the queue moves on too."""
+        if self.start == self.skipped:
+            if result.is_partial:
+                step = result.skippable - result.read // OVERLAP_DIVISOR
+            else:
+                step = min(0, result.skippable - DEPTH // OVERLAP_DIVISOR)  # the end of the queue stays in view
+            self.skipped = max(0, self.skipped + step)
+        self.searches += 1
 
 
 @dataclass(slots=True)
@@ -173,7 +190,9 @@ class LookAhead:
         state = self._queues[search.queue]
         state.found = result.taken
         state.default_room = max(MIN_FOUND, 2 * result.taken)
-        state.cursors[search.skippable] = Cursor(max(0, search.start + _advance(result)), self._now)
+        cursor = state.cursors[search.skippable]
+        cursor.advance(result)
+        cursor.searched_at = self._now
 
     def _is_held(self, row: Backlog) -> bool:
         if not row.waiting:
@@ -277,10 +296,11 @@ class LookAhead:
             return
         rooms = {row.task: self._count_missing(row, room) for row in stuck}
         rooms |= {row.task: 0 for row in stuck if (row.task, row.queue) in plan.returns}  # those must come first
-        skippable = frozenset(row.task for row in stuck if row.held_by is RATE and not rooms[row.task])
+        has_rate = any(row.held_by is RATE for row in stuck)
+        skippable = frozenset(task for task, free in rooms.items() if has_rate and not free)
         oldest = self._now - CURSOR_TIMEOUT
-        state.cursors = {names: cursor for names, cursor in state.cursors.items() if cursor.found_at > oldest}
-        start = state.cursors[skippable].start if skippable in state.cursors else 0
+        state.cursors = {names: cursor for names, cursor in state.cursors.items() if cursor.searched_at > oldest}
+        start = state.cursors.setdefault(skippable, Cursor(self._now)).start
         plan.searches.append(Search(rows[0].queue, rooms, state.default_room, limit, start, skippable))
 
     def _count_missing(self, row: Backlog, coming: int) -> int:
@@ -316,16 +336,6 @@ class LookAhead:
                 return
         state.republished_at = self._now
         plan.returns |= {(row.task, row.queue): row.waiting - allowances[row] for row in excess}
-
-
-def _advance(result: SearchResult) -> int:
-    """Return by how many messages the next search is to begin later, which is negative if it is to begin earlier.
-
-    It reads some skippable messages again, because the queue moves on between two searches.
-    """
-    if result.is_partial:
-        return result.skippable - result.read // OVERLAP_DIVISOR
-    return min(0, result.skippable - DEPTH // OVERLAP_DIVISOR)  # the end of the queue stays in view
 
 
 def _steady(old: int, new: int) -> int:

@@ -140,6 +140,16 @@ def test_all_workers_share_a_second_rate_limited_backlog_behind_the_first(open_s
     send_mail(scene)
 
 
+@pytest.mark.parametrize("broker", SEARCHING)
+def test_a_mail_passes_waiting_exports_and_a_deep_rate_limited_backlog(open_scene: OpenScene, broker: str) -> None:
+    scene = open_scene(broker)
+    (scene.folder / "lock").touch()
+    scene.send("export", count=25)
+    scene.send("newsletter", count=2 * DEPTH)
+    start(scene, "first", **{"task tests.newsletter": {"isolation": "green"}})
+    send_mail(scene)
+
+
 def test_a_backlog_costs_redis_few_commands(open_scene: OpenScene, redis_url: str, tmp_path) -> None:
     with RedisServer(tmp_path / "redis") as server, open_scene(url=server.url()) as scene:
         for name in ("first", "second", "third", "fourth"):

@@ -199,6 +199,17 @@ def test_a_backlog_stays_in_its_queue_if_its_rate_is_lowered(tmp_path: Path, rat
     assert len(world.started()) == 1_000
 
 
+def test_a_search_finds_a_task_that_its_priority_has_put_near_the_front(tmp_path: Path) -> None:
+    world = World(tmp_path, can_release=True)
+    world.start_worker("rate")
+    world.send(HELD, 100, priority=5)
+    world.send(HELD, 2 * DEPTH)
+    world.run(5)
+    tasks = world.send(OTHER, seconds=0, priority=5)
+    world.run(3)
+    assert world.started(OTHER) == tasks
+
+
 def test_a_search_begins_at_the_front_again_once_the_skipped_backlog_is_gone(tmp_path: Path) -> None:
     """Another worker or a purge has taken it, and the queue has filled again."""
     world = World(tmp_path, can_release=True)
