@@ -60,6 +60,7 @@ def test_all_waiting_tasks_are_deleted_and_reported(
         once.apply_async(("two", False), countdown=3_000)
         wait_until(lambda: scene.waiting_in_side_queue("large") == SENT - 2, what="all but two put aside")
         wait_until(lambda: len(scene.lines()) == 2 + workers, what="what may run has begun")
+        wait_until(lambda: scene.waiting() < SENT, what="the tasks behind the rate-limited ones to arrive")
         assert run(purge) == 0
         deleted = {told["place"]: int(told["count"]) for told in TOLD.finditer(capsys.readouterr().out)}
         assert sum(deleted.values()) == 4 * SENT + 2 - 2 - workers
