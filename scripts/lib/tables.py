@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,8 @@ from greenworker.worker.steps import STEPS as WORKER_STEPS
 
 PAGES = Path(__file__).resolve().parents[2] / "docs"
 MARK = re.compile(r"(<!-- (.+), made by scripts/generate -->\n\n)(?:.+\n)+")
-OTHER_CATALOG_TABLES = (
+CATALOG_TABLES = (
+    ("integrations.py", "The libraries that projects use", integrations.ROWS),
     ("green.py", "Sockets, locks, threads, subprocesses and asyncio in green threads", green.ROWS),
     ("runs.py", "Signals, logging, forks and the state that each run has to itself", runs.ROWS),
     ("brokers.py", "The clients of the brokers", brokers.ROWS),
@@ -54,16 +54,9 @@ def _integrations() -> Iterator[str]:
         yield f"| `{row.name}` | {row.change} | {'yes' if row.in_children else 'no'} |"
 
 
-def _integration_reasons() -> Iterator[str]:
-    yield from ("| Name and tested versions | Why | Without it |", "|---|---|---|")
-    for (reason, loss), rows in groupby(integrations.ROWS, lambda row: (_reason(row), row.loss)):
-        names = "<br>".join(f"`{row.name}`, {row.tested}" for row in rows)
-        yield f"| {names} | {reason} | {loss}. |"
-
-
-def _other_catalog_tables() -> Iterator[str]:
+def _catalog_tables() -> Iterator[str]:
     yield from ("| File | What its changes concern | Tested versions |", "|---|---|---|")
-    for file, subject, rows in OTHER_CATALOG_TABLES:
+    for file, subject, rows in CATALOG_TABLES:
         yield f"| `{file}` | {subject} | {', '.join(_tested_versions(rows))} |"
 
 
@@ -74,18 +67,6 @@ def _tested_versions(rows: tuple[Row, ...]) -> list[str]:
     for tested in oldest_first:
         widest.setdefault(tested.package, str(tested))
     return sorted(widest.values(), key=str.lower)
-
-
-def _reason(row: Row) -> str:
-    if not row.upstream:
-        return row.reason
-    return f"{row.reason} See {', '.join(map(_link, row.upstream))}."
-
-
-def _link(url: str) -> str:
-    issue = re.fullmatch(r"https://github.com/.+/(.+)/(?:issues|pull)/(\d+)", url)
-    label = f"{issue[1]}#{issue[2]}" if issue else "the source"
-    return f"[{label}]({url})"
 
 
 def _steps() -> Iterator[str]:
@@ -102,6 +83,5 @@ TABLES: Mapping[str, Callable[[], Iterator[str]]] = {
     "metrics": _metrics,
     "steps": _steps,
     "integrations": _integrations,
-    "reasons for integrations": _integration_reasons,
-    "other tables of the catalog": _other_catalog_tables,
+    "tables of the catalog": _catalog_tables,
 }
