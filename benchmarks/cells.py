@@ -451,7 +451,7 @@ CELLS = {
         "The same with `httpx.post`", "deliver_with_httpx", (1_500, 450), 3, WIDE_POOLS, tls=True
     ),
     "django-https-conda": replace(
-        django_cell("`requests.post` with a current OpenSSL", "deliver", (1_500, 900), 1.5, WIDE_POOLS, tls=True),
+        django_cell("The same on conda-forge's Python", "deliver", (1_500, 900), 1.5, WIDE_POOLS, tls=True),
         conda=True,
     ),
     "django-webhook": django_cell("`requests.post` over plain HTTP", "deliver", (3_000, 2_000), 1.3, WIDE_POOLS),

@@ -104,13 +104,13 @@ FAN_OUT_WORKERS = {
 # larger one only opens more connections.
 FAN_OUT_SLOTS = {
     "fan-out": {
-        "requests.post": {"greenworker": 100, REUSING: 400, "celery": 20},
-        "httpx.post": {"greenworker": 100, REUSING: 400},
-        "httpx.Client": {"greenworker": 200, REUSING: 400},
+        "requests.post": {"greenworker": 120, REUSING: 600, "celery": 25},
+        "httpx.post": {"greenworker": 120, REUSING: 600},
+        "httpx.Client": {"greenworker": 200, REUSING: 600},
         "httpx.Client()": {"greenworker": 200},
-        "requests.Session": {"greenworker": 400, "celery": 300, "dramatiq": 300},
-        "urllib3.PoolManager": {"greenworker": 600, "celery": 300, "dramatiq": 600},
-        "aiohttp": {"taskiq": 700},
+        "requests.Session": {"greenworker": 600, "celery": 300, "dramatiq": 500},
+        "urllib3.PoolManager": {"greenworker": 1_000, "celery": 400, "dramatiq": 1_100},
+        "aiohttp": {"taskiq": 1_300},
     },
     "fan-out-one-host": {
         "requests.post": {REUSING: 400},

@@ -74,7 +74,7 @@ That memory includes two children, which exit once they have been idle for a min
 
 "Times Celery's best" is for one process, and for `--processes auto`. The web server and the databases share the two
 cores with the workers. One process is limited by its core, so the ratio depends on the machine. **Over plain HTTP, it
-has been between 0.7 and 1.1 on our machines.**
+has been between 0.7 and 1.1 on other machines.**
 
 The web server takes 200 ms. Over HTTPS, Celery parses the CA certificates for each call, and greenworker
 [does not](../how-to/http-clients.md). OpenSSL 3.0, as in Debian 12 and Ubuntu 24.04, is especially slow at that. A
@@ -350,7 +350,7 @@ def _loss_rows(measured: Mapping[str, Measured]) -> Iterator[str]:
     for name, cell in measured.items():
         loss, medians = LOSSES[name], cell.medians()
         ours, others = (
-            ", ".join(
+            "<br>".join(
                 f"{number(medians[who][loss.unit]) if who in medians else 'failed'} {label}".rstrip()
                 for who, label in labels.items()
             )
