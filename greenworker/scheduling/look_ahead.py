@@ -10,7 +10,7 @@ A backlog belongs on the broker, where other workers can take it and autoscalers
   kept.
 * RabbitMQ and kombu's transports cannot search. If tasks there wait for results and none finishes, their subtasks may
   be behind the backlog, so the worker takes it.
-* A rate limit never holds up other tasks. While tasks wait for one, a search goes on behind the held task names.
+* Other tasks pass a rate-limited backlog of any length: each search goes on where the last one ended (see Cursor).
   If the worker cannot search, or if all workers share the rate, scheduling/dispatch takes such a backlog instead.
 """
 
@@ -41,8 +41,8 @@ MIN_IN_ORDER = 4  # messages
 MIN_FOUND = 4  # messages of a name that one search may take; it doubles while searches find that many
 MAX_FOUND = 200  # of all names
 OVERLAP_DIVISOR = 4  # a search that goes on behind another reads this part of its messages again
-CURSOR_TIMEOUT = 30.0  # seconds after which the queue may have moved on by more than that
-FRONT_EVERY = 8  # searches
+CURSOR_TIMEOUT = 30.0  # seconds after which an unused cursor is dropped, because the queue has moved on
+FRONT_EVERY = 8  # one in this many searches begins at the front of the queue again
 MAX_LOOK_AHEAD = 2_000  # messages
 HELD_AFTER = 2.0  # seconds after which a task that waits only for the event loop counts as held
 RETURN_AFTER = 0.2  # seconds for which an excess may wait, since a concurrency limit may be rising quickly
