@@ -119,9 +119,9 @@ FAN_OUT_SLOTS = {
         "requests.Session": {"greenworker": 400},
     },
     "fan-out-hosts": {
-        "requests.post": {"greenworker": 150, REUSING: 150, "celery": 30},
-        "urllib3.PoolManager": {"greenworker": 700, "celery": 400},
-        "aiohttp": {"taskiq": 900},
+        "requests.post": {"greenworker": 225, REUSING: 225, "celery": 45},
+        "urllib3.PoolManager": {"greenworker": 1_050, "celery": 600},
+        "aiohttp": {"taskiq": 1_350},
     },
     "fan-out-5000": {
         "urllib3.PoolManager": {"greenworker": 5_000, "celery": 5_000},
