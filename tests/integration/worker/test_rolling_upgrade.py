@@ -7,8 +7,12 @@ import json
 import os
 import subprocess
 import sys
+import threading
 import time
 from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 
@@ -34,6 +38,16 @@ SECTIONS = {
 }
 
 
+def install(scene: Scene, kind: str, release: str) -> dict[str, str]:
+    """Write the project, and return the environment that runs it with ``release``, or with this version."""
+    (scene.folder / "shop.py").write_text(load_program("rolling_upgrade/shop"))
+    environ = {"KIND": kind, "BROKER": scene.url, "BACKEND": scene.results_url}
+    if release:
+        folders = (released(release, scene.folder), scene.folder, REPOSITORY)
+        environ["PYTHONPATH"] = os.pathsep.join(map(str, folders))
+    return environ
+
+
 def start(
     scene: Scene, version: str, kind: str, begins_green: bool = True, release: str = RELEASES[-1], **sections: object
 ) -> Worker:
@@ -41,11 +55,7 @@ def start(
 
     The old one is ``release``, or this version if that is empty.
     """
-    (scene.folder / "shop.py").write_text(load_program("rolling_upgrade/shop"))
-    environ = {"KIND": kind, "BROKER": scene.url, "BACKEND": scene.results_url}
-    if version == "old" and release:
-        folders = (released(release, scene.folder), scene.folder, REPOSITORY)
-        environ["PYTHONPATH"] = os.pathsep.join(map(str, folders))
+    environ = install(scene, kind, release if version == "old" else "")
     if release != "0.8.0" or version == "new":  # in 0.8.0, every task begins green, and there is no such setting
         environ["GREENWORKER_TASK_BEGINS_GREEN"] = str(begins_green)
     [worker] = scene.start(version, environ=environ, **sections)
@@ -124,6 +134,57 @@ def test_delayed_paused_limited_and_failed_tasks_survive_a_rolling_upgrade(
     assert max(times) - min(times) >= len(metered) - 3  # the first start may be late, after a child's start-up
     assert (scene.waiting(), scene.parked(), failed_ids(scene)) == (0, 0, set())
     assert "Traceback" not in new.output
+
+
+@contextmanager
+def traffic(scene: Scene) -> Iterator[list[str]]:
+    """Send about 35 tasks a second during the block, and yield the growing list of their ids."""
+    ids: list[str] = []
+    enough = threading.Event()
+
+    def keep_sending() -> None:
+        while not enough.wait(0.2):
+            ids.extend(send(scene, "plain", 1))
+            ids.extend(scene.send("shop.plain", countdown=2))
+            ids.extend(scene.send("shop.retried"))
+            ids.extend(scene.send("shop.mail", count=3))
+
+    with ThreadPoolExecutor(1) as executor:
+        sender = executor.submit(keep_sending)
+        try:
+            yield ids
+        finally:
+            enough.set()
+        sender.result()
+
+
+@pytest.mark.every_environment
+@pytest.mark.parametrize("broker", BROKERS)
+def test_two_workers_are_upgraded_and_rolled_back_under_traffic(broker: str, open_scene: OpenScene) -> None:
+    scene = open_scene(broker, app="shop:app", results="redis", **SECTIONS)
+    environs = {"old": install(scene, "celery", RELEASES[-1]), "new": install(scene, "celery", "")}
+    names = "first", "second"
+    workers = dict(zip(names, scene.start(*names, environ=environs["old"]), strict=True))
+    backlogs = []
+
+    with traffic(scene) as ids:
+        for version, name in itertools.product(("new", "old"), names):
+            backlogs += scene.send("shop.mail", count=150)  # each version has its own way to hold these
+            backlogs += scene.send("shop.plain", count=300)
+            assert workers[name].stop() == 0
+            assert "Traceback" not in workers[name].output
+            [workers[name]] = scene.start(name, environ=environs[version])
+            enough = len(scene.ids("end")) + 300
+            wait_until(lambda enough=enough: len(scene.ids("end")) >= enough, 120.0, f"tasks after {name}'s restart")
+
+    ids += backlogs
+    wait_until(lambda: set(scene.ids("end")) >= set(ids), 180.0, "all tasks")
+    for worker in workers.values():
+        assert worker.stop() == 0
+        assert "Traceback" not in worker.output
+    assert Counter(scene.ids("start")) == Counter(ids)
+    assert {line["version"] for line in starts(scene, ids)} == {"old", "new"}
+    assert (scene.waiting(), scene.parked(), scene.held(), failed_ids(scene)) == (0, 0, 0, set())
 
 
 @pytest.mark.parametrize("broker", BROKERS)

@@ -35,6 +35,16 @@ for name in ("plain", "paused", "limited", "metered", "debounced"):
     app.task(name=f"shop.{name}.child", bind=True)(work)
 
 
+@app.task(name="shop.retried", bind=True)
+def retried(self):
+    if not self.request.retries:
+        raise self.retry(countdown=3)
+    return work(self)
+
+
+app.task(name="shop.mail", bind=True, rate_limit="20/s")(work)
+
+
 @app.task(name="shop.notify")
 def notify(host):
     urlopen(f"http://{host}/", timeout=20).close()

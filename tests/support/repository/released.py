@@ -24,12 +24,15 @@ COMMITS = {
 RELEASES = tuple(COMMITS)  # oldest first
 
 
-def released(version: str, folder: Path) -> Path:
-    """Unpack that version of the package, and return the folder for PYTHONPATH. Skip without its history."""
+def released(version: str, folder: Path, *more: str) -> Path:
+    """Unpack that version of the package, and return the folder for PYTHONPATH. Skip without its history.
+
+    ``more`` names other folders of the repository to unpack.
+    """
     commit = COMMITS[version]
     target = folder / commit
     target.mkdir(exist_ok=True)
-    command = ["git", "-C", str(REPOSITORY), "archive", commit, "greenworker"]
+    command = ["git", "-C", str(REPOSITORY), "archive", commit, "greenworker", *more]
     archive = subprocess.run(command, capture_output=True, timeout=60, check=False)
     if archive.returncode:
         pytest.skip(f"commit {commit} is not in this checkout")
