@@ -80,7 +80,7 @@ echo "reload by name: $(cd / && shown greenworker reload -C shop)"
 echo "files of root: $(find /home/alice /var/lib/greenworker/shop -user root -not -path '*/.venv/*' | xargs)"
 echo "importers: $(ls /run/importers | xargs -n 1 id -un | xargs)"
 
-# A second run with one more flag, and one from another project
+# A second run with one more flag, during that reload, and one from another project
 pid=$(state $unit MainPID)
 echo "more flags: $(shown greenworker service install shop --time-limit 1h) $(grep -c -e '^queues = celery,mail' -e '^time_limit' /etc/greenworker/shop.ini)"
 echo "its reload: $([ "$pid" = "$(state $unit MainPID)" ] && echo same process) $(grep -c reloading /last)"

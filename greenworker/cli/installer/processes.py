@@ -45,6 +45,10 @@ class UnitState:
         return self.active == "active" and self.status[:1].isdigit()  # as in "0 running"
 
     @property
+    def is_reloading(self) -> bool:
+        return self.active == "reloading"
+
+    @property
     def lacks_broker(self) -> bool:
         return self.active == "active" and self.status.startswith(WAITING_FOR_BROKER)
 

@@ -74,10 +74,11 @@ def apply(plan: ServicePlan, changed: Sequence[ServiceFile], timeout: float) -> 
     processes.systemctl("daemon-reload")
     state = processes.unit_state(unit)
     has_new_unit = any(file.path.is_relative_to(files.UNIT_DIRECTORY) for file in changed)
-    if state.is_consuming and not has_new_unit:
+    is_running = state.is_consuming or state.is_reloading  # systemd runs one reload after the other
+    if is_running and not has_new_unit:
         processes.systemctl("enable", unit)
         return _reload(unit, timeout)
-    if state.is_consuming:
+    if is_running:
         print(f"The unit has changed, so {unit} restarts. It takes no new tasks until the running ones have finished.")
     return _start(plan, timeout)
 
