@@ -12,7 +12,9 @@ import shutil
 import subprocess
 import sys
 import sysconfig
-from collections.abc import Sequence
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
 
@@ -48,6 +50,25 @@ def missing() -> str | None:
     if shutil.which("systemd-nspawn") is None:
         return "no systemd-nspawn here (apt-get install systemd systemd-container)"
     return None
+
+
+@contextmanager
+def own_cgroup() -> Iterator[list[str]]:
+    """Yield the words that run a command in a new control group.
+
+    Containers that start in the same group share their units' groups, and so stop each other's services.
+    """
+    mounts = [line.split() for line in Path("/proc/mounts").read_text().splitlines()]
+    root = next(point for _, point, kind, *_ in mounts if kind == "cgroup2")
+    ours = Path("/proc/self/cgroup").read_text().partition("0::/")[2].partition("\n")[0]
+    group = tempfile.mkdtemp(prefix="greenworker-tests-", dir=Path(root, ours))
+    try:
+        yield ["sh", "-c", 'echo $$ >"$0/cgroup.procs" && exec "$@"', group]
+    finally:
+        # On a host with both versions of control groups, nspawn repeats the group in the older one.
+        for hierarchy in root, "/sys/fs/cgroup/systemd":
+            for folder, _, _ in os.walk(Path(hierarchy, ours, Path(group).name), topdown=False):
+                Path(folder).rmdir()
 
 
 class Container:
@@ -132,9 +153,15 @@ class Container:
         environ = {**os.environ, "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"}
         console = self.files.parent / "console"
         with (
+            own_cgroup() as in_cgroup,
             console.open("wb") as output,
             subprocess.Popen(
-                command, env=environ, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
+                in_cgroup + command,
+                env=environ,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
             ) as process,
         ):
             try:
