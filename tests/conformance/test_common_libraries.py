@@ -35,6 +35,8 @@ SDKS = [
     *("python-gitlab==9.1.0", "sendgrid==6.12.5", "slack-sdk==3.53.0", "twilio==9.14.1"),
 ]
 BACKLOG = 20  # tasks for each library
+# These open a connection for each run, so without a limit they stay in children.
+LIMITS = {f"limit {NAMES[driver]}": {"max_running": BACKLOG} for driver in ("psycopg", "psycopg2")}
 
 
 class Server(ThreadingHTTPServer):
@@ -133,7 +135,8 @@ def test_libraries_go_green_and_stay_right_across_a_deploy(
         environ = environ_of(scene, database, api, mailbox)
         for release, first_cause in (1, "new"), (2, "changed"):
             files = {"shop.py": fill(load_program("common_libraries/shop"), release=release)}
-            with Worker(scene.folder / f"release{release}", app="shop", files=files, environ=environ) as worker:
+            folder = scene.folder / f"release{release}"
+            with Worker(folder, app="shop", files=files, ini=LIMITS, environ=environ) as worker:
                 assert causes_of(scene, WARM_UP) == dict.fromkeys(WARM_UP, first_cause)
                 promote(scene, WARM_UP)
                 check_backlog(scene, worker, NAMES, release, subtests)
@@ -163,7 +166,7 @@ def test_thirty_clients_go_green_and_their_hazards_do_not(
     with serving(Api) as api, serving(Mailbox) as mailbox:
         environ = environ_of(scene, postgresql_session.url(), api, mailbox)
         environ["PYTHONPATH"] = os.pathsep.join(map(str, [scene.folder, REPOSITORY, packages]))
-        with Worker(scene.folder, app="sdks", files=files, environ=environ, start_timeout=120.0) as worker:
+        with Worker(scene.folder, app="sdks", files=files, ini=LIMITS, environ=environ, start_timeout=120.0) as worker:
             promote(scene, dict.fromkeys(names.values(), new_customer), timeout=480.0)
             check_backlog(scene, worker, names, 1, subtests)
             promote(scene, dict.fromkeys(hazards, new_customer), cause="shares")
