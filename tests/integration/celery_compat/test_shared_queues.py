@@ -204,7 +204,7 @@ def test_messages_of_killed_greenworker_are_restored_by_celery(queue: Queue) -> 
 @pytest.mark.full
 def test_celery_does_not_restore_messages_held_by_live_greenworker(queue: Queue) -> None:
     """Their timestamps are renewed continually. Under Celery alone, these tasks would run a second time."""
-    with queue.greenworker("one", {"lease_timeout": "3s"}):
+    with queue.greenworker("one", {"lease_timeout": "3s"}, prefetch_multiplier=2):  # so it puts none back
         for number in range(6):  # some run, some are prefetched
             queue.send("hold", number, VISIBILITY_TIMEOUT + 2.0, by="greenworker")
         wait_until(lambda: queue.keys.unacked == 6)

@@ -101,8 +101,8 @@ def test_with_gevent_djangos_pool_keeps_its_size_and_inspect_names_it(open_scene
     with worker_with(scene, server, "-P gevent -c 30", OWN_POOL):
         wait_until(lambda: queried(scene) == 2, timeout=60)
         assert "waits_for" not in concurrency_of(scene, "query_and_wait")
-        ids += scene.send("query_and_wait", 2, count=5)
-        expected = {"limit": 30, "running": 2, "waiting": 5, "waits_for": "a database connection"}
+        ids += scene.send("query_and_wait", 2, count=3)  # more would stay in the queue
+        expected = {"limit": 30, "running": 2, "waiting": 3, "waits_for": "a database connection"}
         wait_until(lambda: expected.items() <= concurrency_of(scene, "query_and_wait").items(), timeout=30)
         finish(scene, ids)
 
