@@ -134,6 +134,12 @@ def _add_present_files(plan: ServicePlan) -> None:
         present.add_sections(plan.sections)
     elif any(plan.sections.values()):
         plan.notes.append(f"Kept {plan.ini_file}, because it has been edited. Your flags do not change it.")
+    if is_edited and plan.previous_user is None:
+        plan.notes.append(
+            "Tasks get access to their user's files and to /tmp, unlike in a unit that was installed by hand. To "
+            f"prevent that, run systemctl edit {plan.unit_name}, and add ProtectSystem=strict, ProtectHome=yes, "
+            "PrivateTmp=yes and RemoveIPC=yes under [Service]."
+        )
     plan.sections = present.sections
     if plan.worker.get("environment_file") == str(plan.environment_file):
         plan.variables = read_variables(read_file(plan.environment_file)).values | plan.variables
@@ -145,8 +151,9 @@ def _require_same_project(plan: ServicePlan, present: ServicePlan) -> None:
         plan.choose_user()
         lines = "".join(f"\n  {key} = {plan.worker[key]}" for key in missing)
         raise UsageError(
-            f"{plan.ini_file} exists and is never replaced, but it does not say enough for a service. Move it away, "
-            f"or add this to its section [worker], and run this command again:{lines}"
+            f"{plan.ini_file} exists and is never replaced, but it does not say enough for a service. Add this to its "
+            f"section [worker], and run this command again:{lines}\n"
+            "To start with new settings instead, including the broker, move the file away."
         )
     theirs = present.worker["directory"]
     ours = plan.worker.get("directory", absolute(Path()))

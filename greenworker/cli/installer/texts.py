@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import greenworker
-from greenworker.cli.installer.plan import ServicePlan, absolute
+from greenworker.cli.installer.plan import STATE_DIRECTORY, ServicePlan, absolute
 from greenworker.errors import GreenworkerError
 from greenworker.settings.environment_file import format_variable
 from greenworker.settings.secrets import MASK, has_password, mask
@@ -93,6 +93,8 @@ def _identity_lines(plan: ServicePlan) -> Iterator[str]:
     yield f"SupplementaryGroups={_group_name(account.pw_gid)}"  # which reads the settings, whatever Group= becomes
     if account.pw_uid == 0:  # without these, root could not use the files of other users
         yield "CapabilityBoundingSet=CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER"
+    if Path(account.pw_dir) == STATE_DIRECTORY:  # the unit's own account, for which the template's HOME is meant
+        return
     try:
         home = Path(account.pw_dir).stat()
     except OSError:  # the template's HOME stays

@@ -3,11 +3,12 @@
 import os
 import pwd
 import subprocess
+from pathlib import Path
 
 import pytest
 
 from greenworker.cli import main
-from greenworker.cli.installer import celery_unit, files, plan
+from greenworker.cli.installer import celery_unit, files, plan, texts
 from greenworker.settings import load_settings
 from greenworker.settings.environment_file import read_variables
 from greenworker.settings.ini import SourceFile
@@ -136,6 +137,13 @@ def test_an_ini_file_that_was_written_by_hand_stays_and_names_the_user(install, 
     assert "User=daemon" in preview.files["10-install.conf"]
     assert "EnvironmentFile=" not in preview.files["10-install.conf"]
     assert "Your flags do not change it" in preview.errors
+    assert "ProtectHome=yes" in preview.errors
+
+
+def test_the_units_own_account_keeps_its_writable_home(install, monkeypatch):
+    assert "HOME=/usr/sbin" in install("-A", "proj", user=("--user", "daemon")).files["10-install.conf"]
+    monkeypatch.setattr(texts, "STATE_DIRECTORY", Path("/usr/sbin"))
+    assert "HOME=" not in install("-A", "proj", user=("--user", "daemon")).files["10-install.conf"]
 
 
 def test_the_template_of_an_older_version_stays(install, tmp_path):
