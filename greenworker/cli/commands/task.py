@@ -311,6 +311,7 @@ def _print(app: App, task: Mapping[str, Any], found: Survey, namespace: argparse
             Console().print(queue_table(backlog or found.queues))
         elif task["state"] == UNKNOWN:
             print("\nThe known queues are empty. It may have ended long ago, or have gone to another queue or broker.")
+            print("If its worker has just died or lost the broker, it may still return to its queue.")
         if task["state"] == UNKNOWN:
             print(one_line(deployment.describe_scope(found)))
             if others := deployment.other_queues(app, found):
