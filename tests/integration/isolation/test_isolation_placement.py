@@ -262,7 +262,7 @@ def test_large_children_are_no_more_than_in_prefork(open_scene: OpenScene) -> No
     scene = open_scene("redis", results="redis")
     with fragile_shop(scene, "--min-concurrency", "2") as worker:
         assert len(set(run_all(scene, "predicts", count=30))) == 2
-        worker.wait_for_line(r"runs tests.predicts holds 1\d\d MiB, so up to 2 run at once")
+        worker.wait_for_line(r"runs tests.predicts holds 1\d\d MiB, so up to 2 such children run at once")
 
 
 @full
