@@ -52,6 +52,13 @@ def close_idle_connections() -> None:
                     close(each)
 
 
+def finish_own_fork() -> None:
+    """Have libraries do now what they put off after a fork. Call in a forked process, before it forks others."""
+    # ddtrace 4.16 replaces its exporter at the first span or flush. If a process has not done so, its forks can hang.
+    if (datadog := sys.modules.get("ddtrace.trace")) is not None:
+        datadog.tracer.flush()
+
+
 def reset_libraries() -> None:
     """Renew what libraries do not renew by themselves in a forked worker."""
     # Celery, kombu and projects reset their connection pools in these hooks, which prefork's children run too.

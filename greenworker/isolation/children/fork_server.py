@@ -33,6 +33,7 @@ from typing import Any, NoReturn
 from greenworker.green import unpatching
 from greenworker.green.base import Backend
 from greenworker.green.forking import fork_keeping_hub
+from greenworker.integrations.forking import finish_own_fork
 
 NUMBER = struct.Struct("q")  # a request: the id of a child to reap, or the negated index of one to fork
 REPLY_TIMEOUT = 30.0  # seconds
@@ -129,6 +130,7 @@ def _serve_forks(worker: Any, backend: Backend, serve: Serve, close: Iterable[in
             break
         if (pid := NUMBER.unpack(request)[0]) <= 0:
             unpatching.undo()
+            finish_own_fork()
             reply = _fork_child(worker, backend, partial(serve, -pid), descriptors)
             children.add(reply)
         else:
