@@ -87,7 +87,7 @@ ROWS = (
             "anyio._backends._asyncio": "CapacityLimiter",
             "anyio._backends._asyncio:AsyncIOBackend": "current_default_thread_limiter",
         },
-        optional_names={"anyio._backends._asyncio": "threadlocals"},
+        optional_names={"anyio._core._eventloop": "threadlocals"},
     ),
     Row(
         name="channels_redis",

@@ -41,7 +41,7 @@ def install(threads: object) -> None:
 
 def _make_locals_green() -> None:
     """Replace anyio's native thread-local. eventlet imports anyio through dnspython, before it patches threading."""
-    native = getattr(sys.modules["anyio._backends._asyncio"], "threadlocals", None)
+    native = getattr(sys.modules.get("anyio._core._eventloop"), "threadlocals", None)
     if native is None or isinstance(native, threading.local):
         return
     green = threading.local()
