@@ -51,6 +51,12 @@ def test_task_with_a_pool_or_a_limit_goes_green(scene, server, name):
         wait_until(lambda: worker.pid in run_backlog(scene, name, 30), 60, "a green run")
 
 
+def test_a_receiver_that_prepares_djangos_connections_does_not_bar_a_task(scene, server):
+    (scene.folder / "shop.py").write_text(load_program("libraries/connection_receiver"))
+    with make_worker(scene, server) as worker:
+        wait_until(lambda: worker.pid in run_backlog(scene, "query", 30), 60, "a green run")
+
+
 @pytest.mark.parametrize("flags", [(), ("-c", "8")])
 def test_task_with_a_pool_that_does_not_wait_stays_in_children(scene, server, flags):
     with make_worker(scene, server, *flags) as worker:
