@@ -52,11 +52,16 @@ def close_idle_connections() -> None:
                     close(each)
 
 
+def _datadog_tracer() -> Any:
+    """Return ddtrace's tracer if it is imported. Unlike ``ddtrace.trace.tracer``, this name is also in ddtrace 2.18."""
+    return getattr(sys.modules.get("ddtrace"), "tracer", None)
+
+
 def finish_own_fork() -> None:
     """Have libraries do now what they put off after a fork. Call in a forked process, before it forks others."""
     # ddtrace 4.16 replaces its exporter at the first span or flush. If a process has not done so, its forks can hang.
-    if (datadog := sys.modules.get("ddtrace.trace")) is not None:
-        datadog.tracer.flush()
+    if (tracer := _datadog_tracer()) is not None:
+        tracer.flush()
 
 
 def reset_libraries() -> None:
@@ -75,7 +80,7 @@ def flush_libraries() -> None:
     # These flush in exit handlers, which a fork must not run: most of them belong to its parent.
     if (sentry := sys.modules.get("sentry_sdk")) is not None:
         sentry.flush(FLUSH_TIMEOUT)
-    if (datadog := sys.modules.get("ddtrace.trace")) is not None:
-        datadog.tracer.shutdown(FLUSH_TIMEOUT)  # unlike flush, it waits for a send that is under way
+    if (tracer := _datadog_tracer()) is not None:
+        tracer.shutdown(FLUSH_TIMEOUT)  # unlike flush, it waits for a send that is under way
     if (trace := sys.modules.get("opentelemetry.trace")) and hasattr(trace.get_tracer_provider(), "force_flush"):
         trace.get_tracer_provider().force_flush(int(FLUSH_TIMEOUT * 1000))

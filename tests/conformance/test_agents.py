@@ -37,6 +37,7 @@ AGENTS = (
     *(f"opentelemetry-instrumentation-{name}==0.66b3" for name in ("celery", "redis", "requests")),
     "requests",
 )
+OLD_DATADOG = ("ddtrace==2.18.2", "requests")  # it has a module ddtrace.trace, but no tracer in it
 TIMEOUT = 90.0
 AT_ONCE = 2  # which a worker on two cores starts without having earned more
 MODES = {"gevent": ["-P", "gevent"], "eventlet": ["-P", "eventlet"], "children": ["--isolation", "process"]}
@@ -62,11 +63,12 @@ class Project:
     http: Sink
     https: Sink
     nodes: int = 1
+    agents: Path | None = None
 
     @contextmanager
     def worker(self, agent: Sequence[str], environ: Mapping[str, str], *arguments: str) -> Iterator[Worker]:
         """Run a worker through the command ``agent``, and check that it logged no problems."""
-        agents = install("agents", AGENTS, timeout=400.0)
+        agents = self.agents or install("agents", AGENTS, timeout=400.0)
         environ = {
             "PYTHONPATH": f"{agents}:{self.folder}:{REPOSITORY}",
             "BROKER": self.broker,
@@ -122,10 +124,8 @@ def project(tmp_path: Path, redis_url: str) -> Iterator[Project]:
         yield Project(tmp_path, redis_url, redis_url, certificates, http, https)
 
 
-@pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize("how", ["command", "import"])
-def test_datadog(project: Project, how: str, mode: str) -> None:
-    environ = {
+def datadog_environ(project: Project, how: str) -> dict[str, str]:
+    return {
         "DD_TRACE_AGENT_URL": f"http://127.0.0.1:{project.http.server_port}",
         "DD_DOGSTATSD_URL": f"udp://127.0.0.1:{project.http.server_port}",
         "DD_TRACE_HTTPLIB_ENABLED": "true",
@@ -135,14 +135,35 @@ def test_datadog(project: Project, how: str, mode: str) -> None:
         "DD_CRASHTRACKING_ENABLED": "false",
         **({"IMPORT_DDTRACE": "yes"} if how == "import" else {}),
     }
-    with project.worker(["ddtrace-run"] if how == "command" else [], environ, *MODES[mode]):
+
+
+def datadog_spans(project: Project) -> list[dict]:
+    return [span for body in project.http.bodies("/traces") for trace in msgpack.loads(body) for span in trace]
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("how", ["command", "import"])
+def test_datadog(project: Project, how: str, mode: str) -> None:
+    with project.worker(["ddtrace-run"] if how == "command" else [], datadog_environ(project, how), *MODES[mode]):
         project.run_tasks()
-    spans = [span for body in project.http.bodies("/traces") for trace in msgpack.loads(body) for span in trace]
+    spans = datadog_spans(project)
     runs = [span for span in spans if span["name"] == "celery.run"]
     assert {name: sum(span["resource"] == name for span in runs) for name in RUNS} == RUNS
     assert len({span["trace_id"] for span in runs if span["resource"] == "proj.meet"}) == RUNS["proj.meet"]
     (fetch,) = (span["span_id"] for span in runs if span["resource"] == "proj.fetch")
     assert [span["parent_id"] for span in spans if span["name"] == "requests.request"] == [fetch]
+
+
+def test_children_start_and_report_with_an_old_datadog(project: Project) -> None:
+    children = 3
+    project.agents = install("old-datadog", OLD_DATADOG, timeout=400.0)
+    with (
+        project.worker([], datadog_environ(project, "import"), *MODES["children"], "--max-tasks-per-child", "1"),
+        Celery("client", broker=project.broker, backend=project.backend, set_as_current=False) as client,
+    ):
+        for _ in range(children):
+            assert client.send_task("proj.meet", [0]).get(TIMEOUT) == 0
+    assert sum(span["name"] == "celery.run" for span in datadog_spans(project)) == children
 
 
 def opentelemetry_environ(project: Project) -> dict[str, str]:

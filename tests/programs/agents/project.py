@@ -22,7 +22,8 @@ if "NEW_RELIC_CONFIG_FILE" in os.environ:
     system_info.getips = list  # it would connect UDP sockets to public addresses, and has no setting against that
 
 if "IMPORT_DDTRACE" in os.environ:
-    import ddtrace.auto  # noqa: F401
+    import ddtrace.auto
+    import ddtrace.trace  # noqa: F401
 
 import requests
 from celery import Celery
