@@ -182,7 +182,7 @@ def end_process(exit_code: int, main_thread: int, poll: Callable[[], Any]) -> No
             logger,
             logging.CRITICAL,
             "The worker did not exit in time: terminating the process. The main thread is at:\n%s",
-            format_stack(thread_stack(main_thread)),
+            format_stack(thread_stack(main_thread)) or "  native code, such as a library's exit handler",
         )
     finally:
         os._exit(exit_code)
