@@ -124,7 +124,7 @@ class SignalListener:
             elif signum in OTHER_SIGNALS and old is not signal.SIG_DFL:
                 continue  # the app has its own handler
             elif callable(old) and old is not signal.default_int_handler:
-                self._guard.warn_ignored(signum.name)
+                self._guard.warn_ignored(f"{signum.name} with a function in {getattr(old, '__module__', 'a library')}")
             self._old_handlers[signum] = signal.signal(signum, _queued)
         self._guard.install(wakeup_fd)
         threading.Thread(target=self._listen, args=(reader,), name="signals", daemon=True).start()
