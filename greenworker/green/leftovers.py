@@ -6,6 +6,7 @@ connection pools and executors are plain Python on top of locks, and need nothin
 
 from __future__ import annotations
 
+import _thread
 import contextvars
 import math
 import select
@@ -30,7 +31,8 @@ def prepare(pool: str) -> None:
     import ssl
 
     green_classes = threading.Thread, threading.Timer, ssl.SSLContext
-    green_event, green_lock, green_socket = threading.Event, type(threading.Lock()), socket.socket
+    green_event, green_socket = threading.Event, socket.socket
+    green_lock = type(_thread.allocate_lock())  # Datadog's profiler wraps the locks of ``threading``
     green_thread_id = threading.get_ident()
 
     def reset_process() -> None:

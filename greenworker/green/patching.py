@@ -16,7 +16,7 @@ import importlib
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from importlib.machinery import ModuleSpec
-from types import ModuleType
+from types import ModuleType, resolve_bases
 from typing import Any, NamedTuple
 
 from greenworker.catalog import guard
@@ -206,7 +206,7 @@ def _notify_without_yielding() -> None:
     """
     import threading
 
-    condition: Any = threading.Condition
+    (condition,) = resolve_bases([threading.Condition])  # Datadog's profiler wraps the class in an object
     if guard.is_usable("conditions"):
         original = condition._is_owned
         condition._is_owned = lambda self: self._lock.locked() if hasattr(self._lock, "locked") else original(self)

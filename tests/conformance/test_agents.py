@@ -154,6 +154,19 @@ def test_datadog(project: Project, how: str, mode: str) -> None:
     assert [span["parent_id"] for span in spans if span["name"] == "requests.request"] == [fetch]
 
 
+@pytest.mark.every_environment
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+@pytest.mark.parametrize("isolation", ["auto", "process"])
+def test_datadog_profiler(project: Project, pool: str, isolation: str) -> None:
+    """It replaces the lock classes of ``threading`` with wrappers."""
+    environ = {**datadog_environ(project, "command"), "DD_PROFILING_ENABLED": "true"}
+    with project.worker(["ddtrace-run"], environ, "-P", pool, "--isolation", isolation) as worker:
+        project.run_tasks()
+    assert sum(span["name"] == "celery.run" for span in datadog_spans(project)) == sum(RUNS.values())
+    assert project.http.bodies("/profiling/v1/input")
+    assert "tried to handle SIGTERM with a function in ddtrace" in worker.output
+
+
 def test_children_start_and_report_with_an_old_datadog(project: Project) -> None:
     children = 3
     project.agents = install("old-datadog", OLD_DATADOG, timeout=400.0)
