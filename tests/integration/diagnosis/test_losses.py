@@ -69,14 +69,21 @@ def test_one_restart_with_the_written_file_ends_the_losses(shop):
     with service.running() as host:
         traffic = [("purge",)] * 12 + [("reindex",), ("unindex",)] * 8 + [("deliver", host)] * 12
         worker = start(shop, "-c", "6", "-P", "gevent")
-        for _ in range(3):  # a single burst of refusals might be an outage
+        # A single burst of refusals might be an outage. It takes a second round to end the first burst, and a third to
+        # begin another. On a busy machine, a round's calls can be too far apart to be refused.
+        refused = {0}
+        for _ in range(10):
             run_all(shop, *traffic)
+            refused.add(service.refused)
+            if len(refused) > 3:
+                break
         report = doctor(shop, "--write", "next.ini")
         assert "LockError" in warnings(report)
         assert report["tasks"]["shop.deliver"]["caught"] == service.refused > 0
         sections = written(shop)
         assert sections["worker"]["min_concurrency"] == "6"
         assert sections["limit shop.*index"] == ONE_AT_A_TIME
+        assert 1 <= int(sections["limit shop.deliver"]["max_running"]) <= service.capacity
 
         again = shop.run("doctor", "--timeout", "3s", "--write", "worker.ini")
         assert (again.returncode, "expected a new file" in again.stderr) == (64, True)
