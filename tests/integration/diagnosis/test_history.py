@@ -64,7 +64,9 @@ def test_commands(open_scene):
         shop.send("order", BROKEN)
         wait_until(lambda: count_ended(shop) == 5)
     [webhook] = runs(shop, "--search", "SENT TO ZOË")
-    assert [run["id"] for run in runs(shop, order)] == [order, webhook["id"]]
+    first, second = runs(shop, order)
+    assert {first["id"], second["id"]} == {order, webhook["id"]}
+    assert first["at"] <= second["at"]  # by their ends, and a task can end before the one that has sent it
     assert f"Children     {webhook['id']}  SUCCESS  shop.webhook" in shop.run("task", order).stdout
     for columns in "80", "200":
         shop.environ["COLUMNS"] = columns
