@@ -96,7 +96,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """
     for item in items:
         unit = item.nodeid.partition("tests/unit/")[2]
-        needs_server = {"redis_session", "rabbitmq_session"} & {*getattr(item, "fixturenames", ())}
+        server_fixtures = {"redis_session", "rabbitmq_session"} & {*getattr(item, "fixturenames", ())}
+        needs_server = server_fixtures or item.get_closest_marker("server")
         if unit and not unit.startswith(NOT_FAST) and not needs_server and "[postgresql" not in unit:
             item.add_marker(pytest.mark.fast)
         pool = (
@@ -157,7 +158,12 @@ def write_matrix(terminalreporter: pytest.TerminalReporter, cells: Mapping[tuple
 
 
 def skip_or_fail(request: pytest.FixtureRequest, reason: str | None) -> None:
-    """Skip the test if there is a ``reason``. In CI, fail it instead: a test that never runs there guards nothing."""
+    """Skip the test if there is a ``reason``. In CI, fail it instead: a test that never runs there guards nothing.
+
+    A test of the fast tier always fails here. That tier installs no server, and a machine that has one would hide this.
+    """
+    if request.node.get_closest_marker("fast") and not request.node.get_closest_marker("full"):
+        pytest.fail("expected a test of the fast tier to need no server: give this case the mark server", pytrace=False)
     if reason is None:
         return
     if os.environ.get("CI") == "true":

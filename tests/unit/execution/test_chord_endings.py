@@ -51,7 +51,7 @@ class RecordedChords(Chords):
         return "PENDING"
 
 
-@pytest.fixture(params=["redis", "sqlite"])
+@pytest.fixture(params=[pytest.param("redis", marks=pytest.mark.server), "sqlite"])
 def groups(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[GroupStore]:
     options = ResultsOptions(create=True)
     store: RedisResults | SqliteResults = SqliteResults(tmp_path / "results.db", options)

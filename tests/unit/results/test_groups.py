@@ -20,7 +20,7 @@ from greenworker.results.store import ResultsOptions, ResultStore
 OPTIONS = ResultsOptions(create=True)
 
 
-@pytest.fixture(params=["redis", "sqlite", "postgresql"])
+@pytest.fixture(params=[pytest.param("redis", marks=pytest.mark.server), "sqlite", "postgresql"])
 def groups(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[GroupStore]:
     store: ResultStore = SqliteResults(tmp_path / "results.db", OPTIONS)
     if request.param == "redis":

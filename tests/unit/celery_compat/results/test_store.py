@@ -142,7 +142,16 @@ def test_a_postgresql_broker_url_as_the_backend_is_not_blamed_on_a_package() -> 
         share_backend(Celery(backend="postgresql://shop@127.0.0.1:1/shop"))
 
 
-@pytest.mark.parametrize("backend", ["redis", "cache+memory://", "file", "db+sqlite", "rpc://"])
+@pytest.mark.parametrize(
+    "backend",
+    [
+        "cache+memory://",
+        "file",
+        "db+sqlite",
+        pytest.param("redis", marks=pytest.mark.server),
+        pytest.param("rpc://", marks=pytest.mark.server),
+    ],
+)
 def test_wait_returns_result_stored_later(backend: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     url = {
         "redis": lambda: request.getfixturevalue("redis_url"),
