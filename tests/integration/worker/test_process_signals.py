@@ -68,7 +68,8 @@ def test_hup_restarts_with_new_code_and_settings_after_running_tasks_finish(shop
         worker.send(signal.SIGHUP)
         worker.wait_for_line("Not restarting", 20.0)
         worker.wait_for_line(r"shop/words.py:1: WORD")
-        shop.words.write_text("WORD = 'new'")
+        # Not as long as "old": Python reuses a .pyc if the source has the same size and changed within the same second.
+        shop.words.write_text("WORD = 'newer'")
         ini.write_text(right.replace("concurrency = 50", "concurency = 51"))
         worker.send(signal.SIGHUP)
         worker.wait_for_line("Not restarting", 20.0, count=2)
@@ -88,7 +89,7 @@ def test_hup_restarts_with_new_code_and_settings_after_running_tasks_finish(shop
         worker.wait_for_line(READY, 20.0, count=2)
         assert worker.wait_for_line(READY, count=2) == name
         worker.wait_for_line(f"pool .*{shop.ini['worker']['pool']}, 51 slots")
-        assert shop.run("say") == ["new", worker.pid]
+        assert shop.run("say") == ["newer", worker.pid]
         assert worker.stop() == EXIT_OK
 
 
@@ -208,7 +209,8 @@ def test_hup_restarts_beat(shop: Shop) -> None:
         shop.words.write_text("WORD = 'unfinished")
         beat.send(signal.SIGHUP)
         beat.wait_for_line("Not restarting", 20.0)
-        shop.words.write_text("WORD = 'new'")
+        # Not as long as "old": Python reuses a .pyc if the source has the same size and changed within the same second.
+        shop.words.write_text("WORD = 'newer'")
         beat.send(signal.SIGUSR2)
         beat.send(signal.SIGHUP)
         beat.wait_for_line("Beat: restarting", 20.0)
