@@ -357,5 +357,5 @@ def _node_report(stats: Mapping[str, Any], overview: Mapping[str, Any], active_q
         overview.get("max_running", {}),
         overview.get("key_rates", {}),
         overview.get("prefetched", {}),
-        overview.get("rate_limited", {}),
+        overview.get("rate_limited", overview.get("prefetched", {})),  # 0.10.0 does not tell, so any of them may be
     )

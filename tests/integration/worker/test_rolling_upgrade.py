@@ -187,6 +187,19 @@ def test_two_workers_are_upgraded_and_rolled_back_under_traffic(broker: str, ope
     assert (scene.waiting(), scene.parked(), scene.held(), failed_ids(scene)) == (0, 0, 0, set())
 
 
+def test_queues_counts_the_rate_limited_tasks_of_an_old_worker_once(open_scene: OpenScene) -> None:
+    scene = open_scene("rabbitmq", app="shop:app", results="redis", **{"limit shop.plain": {"rate_limit": "1/h"}})
+    ids = scene.send("shop.plain", count=20)
+    start(scene, "old", "celery", release="0.10.0")
+    wait_until(lambda: scene.ids("end") and scene.waiting() < len(ids) - 1, what="the worker to hold some tasks")
+
+    def count_unstarted() -> int:
+        found = json.loads(command(scene, "queues", "--json"))
+        return found["queues"]["celery"]["depth"] + found["queues"]["celery"]["prefetched"] + found["delayed"]
+
+    wait_until(lambda: count_unstarted() == len(ids) - 1, 30, state=count_unstarted)
+
+
 @pytest.mark.parametrize("broker", BROKERS)
 def test_tasks_resume_at_their_checkpoints_after_an_upgrade_and_a_rollback(broker: str, open_scene: OpenScene) -> None:
     scene = open_scene(broker, app="shop:app", results=True if broker in SQL_BROKERS else "redis", **SECTIONS)
