@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from greenworker.base.gc_threshold import raise_gc_threshold
 from greenworker.base.platforms import IS_LINUX
 from greenworker.cli.order import INSTALLER, command_first
-from greenworker.errors import EXIT_INTERRUPTED, UsageError, VersionError
+from greenworker.errors import EXIT_INTERRUPTED, SettingsError, UsageError, VersionError
 from greenworker.integrations.apm import postpone_agents, start_agents
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ def main() -> int:
     try:
         try:
             findings = _prepare(arguments)
-        except (UsageError, VersionError) as exc:
+        except (SettingsError, UsageError, VersionError) as exc:
             sys.stderr.write(f"greenworker {arguments[0]}: {exc}\n")
             return exc.exit_code
         from greenworker.cli.main import run

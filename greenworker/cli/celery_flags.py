@@ -10,7 +10,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from greenworker.errors import UsageError
+from greenworker.errors import SettingsError, UsageError
 from greenworker.settings.early import is_prefork_pool
 from greenworker.settings.worker import NO_PREFORK_POOL
 
@@ -79,7 +79,10 @@ def add_global_options(parser: argparse.ArgumentParser) -> None:
 
 
 def apply_global_options(namespace: argparse.Namespace) -> None:
-    """Apply ``--workdir`` or ``[worker] directory``, ``--loader`` and ``--skip-checks``, or raise UsageError."""
+    """Apply ``--workdir`` or ``[worker] directory``, ``--loader`` and ``--skip-checks``.
+
+    If the directory is invalid, raise UsageError for the flag, and SettingsError for the setting.
+    """
     if namespace.skip_checks:
         os.environ["CELERY_SKIP_CHECKS"] = "true"
     if namespace.loader:
@@ -87,7 +90,10 @@ def apply_global_options(namespace: argparse.Namespace) -> None:
     if namespace.workdir is not None:
         _change_directory(namespace.workdir, "--workdir")
     elif directory := getattr(namespace, "project_directory", None):
-        _change_directory(directory, "[worker] directory")
+        try:
+            _change_directory(directory, "[worker] directory")
+        except UsageError as exc:
+            raise SettingsError([str(exc)]) from None
 
 
 def _change_directory(directory: str, source: str) -> None:

@@ -13,15 +13,16 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from greenworker.base.platforms import IS_LINUX
-from greenworker.errors import UsageError
+from greenworker.errors import SettingsError, UsageError
 from greenworker.settings.early import find_surroundings
 from greenworker.settings.environment_file import has_variables, read_variables, with_variables, without_variables
 from greenworker.settings.ini import read_file
 
 
 def enter_environment(arguments: Sequence[str]) -> None:
-    """Apply ``[worker] user`` and ``environment_file``, or raise UsageError. This may start the process again.
+    """Apply ``[worker] user`` and ``environment_file``. This may start the process again.
 
+    Raise SettingsError if there is no such user, and UsageError if the command cannot run as that user.
     Problems with the file are left to ``load_settings``, which reports them with all others.
     """
     original = without_variables(os.environ)
@@ -46,7 +47,10 @@ def _leave_root(user: str, directory: str | None, files: Sequence[Path]) -> dict
     """Become ``user``, and return the variables that say so."""
     from greenworker.cli.users import find_account, switch_user  # imported lazily: its modules exist only on Unix
 
-    account = find_account(user, "[worker] user")
+    try:
+        account = find_account(user, "[worker] user")
+    except UsageError as exc:
+        raise SettingsError([str(exc)]) from None
     if account.pw_uid == 0:
         return {}
     try:

@@ -1,11 +1,14 @@
 """The worker, each reload and the other commands get the directory and the variables that the INI file names."""
 
 import json
+import os
 import signal
+from pathlib import Path
 
 import psutil
 import pytest
 
+from greenworker.errors import EXIT_CONFIG
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 from tests.support.worker import Worker, run
@@ -58,3 +61,14 @@ def test_a_reload_and_a_command_read_the_file(open_scene: OpenScene, processes: 
         worker.wait_for_line(r"shop\.env:4: expected NAME=VALUE", TIMEOUT)
         file.write_text(fixed)
         assert variables() == ["second", None, "shell"]
+
+
+@pytest.mark.parametrize("command", ["check-config", "worker"])
+@pytest.mark.parametrize(("key", "value"), [("directory", "/missing"), ("user", "missing")])
+def test_a_missing_directory_or_user_is_an_invalid_setting(tmp_path: Path, key: str, value: str, command: str) -> None:
+    if key == "user" and os.geteuid() != 0:
+        pytest.skip("only root changes its user")
+    (tmp_path / "shop.ini").write_text(f"[worker]\napp = proj\n{key} = {value}")
+    done = run(tmp_path, command, "-C", "shop.ini")
+    assert done.returncode == EXIT_CONFIG, done.stderr
+    assert f"[worker] {key}: expected" in done.stderr
