@@ -197,7 +197,9 @@ The server runs with `fsync` off. The other queues keep a record of each task, a
 LOSING = """
 ## Where it loses
 
-The other worker is Celery's prefork pool, unless the row names another.
+The two largest losses are above: [slow calls without flags](#calls-to-a-language-model), and
+[calls that fail in an outage](#services-with-limits). In this table, the other worker is Celery's prefork pool, unless
+the row names another.
 
 {table}
 """
