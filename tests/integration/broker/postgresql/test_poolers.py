@@ -28,7 +28,8 @@ from tests.support.worker import Worker, environment
 pytestmark = pytest.mark.full
 
 JOINED = "?join_transaction=default"
-IN_TRANSACTION = "SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND usename = 'shop'"
+# A session has this state after its BEGIN too, when an outage would still fail the task's own query.
+IN_TRANSACTION = "SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction' AND query = 'SELECT 1'"
 
 
 @pytest.fixture
