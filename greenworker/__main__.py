@@ -79,10 +79,11 @@ def _prepare_worker(arguments: Sequence[str]) -> tuple[PatchFinding, ...] | None
 
 
 def _patch(arguments: Sequence[str], agents: Sequence[str]) -> tuple[PatchFinding, ...]:
+    from greenworker.cli.pool_choice import choose_pool
     from greenworker.green.patching import cached_entry_points, patch
-    from greenworker.settings.early import find_disabled_integrations, find_pool
+    from greenworker.settings.early import find_disabled_integrations
 
-    pool = find_pool(arguments, os.environ)
+    pool = choose_pool(arguments, os.environ)
     findings = patch(pool)
     from greenworker.integrations.registry import registry  # must not be imported before patching
 

@@ -243,7 +243,7 @@ worker_shutting_down = Signal("worker_shutting_down", "sig", "how", "exitcode")
 worker_shutdown = Signal("worker_shutdown")
 
 # Sender: the node name. Sent in each process that runs tasks: every child process, and the worker unless all its tasks
-# have ``isolation = process``.
+# run in children.
 worker_process_init = Signal("worker_process_init")
 worker_process_shutdown = Signal("worker_process_shutdown", "pid", "exitcode")
 

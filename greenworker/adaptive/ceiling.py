@@ -95,13 +95,6 @@ class Ceiling:
     def is_experimenting(self, now: float) -> bool:
         return self.state not in {OPEN, LIMITED} and now < self._entered_at + EXPERIMENT_TIME
 
-    def restore(self, ceiling: int, confirmations: int, learned_at: float) -> None:
-        """Begin with what an earlier process has ``learned``."""
-        self.confirmations = min(max(1, confirmations), len(PROBE_DELAYS) - 1)
-        self._failed_with = math.ceil(ceiling / HEADROOM)
-        self._enter(LIMITED, self.learned, learned_at)
-        self.reason = "it refused more before the last restart"
-
     def lift(self, reason: str, now: float) -> None:
         self.confirmations = 0
         self._was_doubted = False

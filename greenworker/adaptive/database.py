@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from greenworker.green.block_timer import SATURATED
+from greenworker.green.cpu_wait import SATURATED
 
 MIN_IN_DATABASE = 2  # one task computes while the other waits
 MIN_SAMPLES, MIN_PERIOD = 4, 0.1  # for a mean time in the database; the second in seconds

@@ -58,7 +58,7 @@ class FixedRules:
         if not task.has_several_locks:
             task.locks.add(seen.lock)
         if task.has_several_locks:
-            self.assign(task, task.fixed_service)  # this lifts the limit of a lock, but not that of a server
+            self._assign(task, task.fixed_service)  # this lifts the limit of a lock, but not that of a server
             return
         use.lock_wait += seen.waited
         use.lock_seconds += seen.held
@@ -69,7 +69,7 @@ class FixedRules:
         use.seconds += seconds
         is_mostly_there = use.seconds > FIXED_SHARE * age
         if is_mostly_there and not task.ended:  # the first runs may take long, and many more would start meanwhile
-            self.assign(task, use.service)
+            self._assign(task, use.service)
 
     def on_ended(self, task: TaskState, use: FixedUse, seconds: float) -> None:
         """Count a run that has taken ``seconds``, and decide again on its name's limit."""
@@ -78,9 +78,9 @@ class FixedRules:
             return
         self._update_averages(task, use, seconds - use.lock_wait)
         if self._needs_limit(task):
-            self.assign(task, use.service or task.fixed_service or task.login_server)
+            self._assign(task, use.service or task.fixed_service or task.login_server)
         else:
-            self.assign(task, None)
+            self._assign(task, None)
 
     def _update_averages(self, task: TaskState, use: FixedUse, seconds: float) -> None:
         weight = RUN_WEIGHT
@@ -97,7 +97,7 @@ class FixedRules:
             return task.fixed_seconds > FIXED_SHARE * task.seconds
         return task.fixed_seconds >= FIXED_SHARE / 2 * task.seconds
 
-    def assign(self, task: TaskState, service: Service | None) -> None:
+    def _assign(self, task: TaskState, service: Service | None) -> None:
         """Give a name the limit of ``service``, or none if it is exempt from that."""
         is_server = service is not None and service.fixed_limit is not LOCK
         task.login_server = service if is_server and not self._has_max_running(task.name) else None

@@ -51,10 +51,6 @@ class MemoryBudget:
             cap = max(cap, min(cautious, int(running * self._factor(used, self._kept))))
         return cap
 
-    def unmeasured_cap(self) -> float:
-        """Return how many tasks of a name may start before any has shown its size."""
-        return (TARGET * self.budget - self.used) / ASSUMED_TASK_BYTES
-
     def review(self, now: float, running: int, measured_end_at: float) -> None:
         """Write off the memory that ``running`` tasks cannot account for. Call while tasks wait for the budget.
 

@@ -10,11 +10,11 @@ from __future__ import annotations
 import enum
 import heapq
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from greenworker.adaptive.ceiling import BACKING_OFF, OPEN, Ceiling
+from greenworker.adaptive.ceiling import BACKING_OFF, Ceiling
 from greenworker.adaptive.fixed_limits import LOCK
 from greenworker.adaptive.fixed_rules import FixedRules, FixedUse
 from greenworker.adaptive.memory import MemoryBudget
@@ -34,7 +34,6 @@ from greenworker.base.observations import (
     SshLogin,
     Swallowed,
 )
-from greenworker.protocol.proofs import Proof, StoredProof
 
 MAX_SERVICES = 500  # that are tracked; a crawler's other hosts are forgotten
 MAX_FAILING = 1_000  # hosts that are tracked besides, because their last call has failed
@@ -113,10 +112,6 @@ class ConcurrencyPolicy:
         self._tasks: dict[str, TaskState] = {}  # no more than there are registered tasks
         self._services: dict[str, Service] = {}  # the least recently called first
         self._failing_services: dict[str, Service] = {}  # the least recent failure first
-        self._saved_fixed_services: dict[str, str] = {}  # by task name, like the next
-        self._saved_proofs: dict[str, Proof] = {}
-        self._borrowed: dict[str, StoredProof] = {}  # by task name: see ``borrow_proof``
-        self._nodes = 1  # that share those
 
     def add_task(self, name: str, maximum: int) -> TaskState:
         def log(text: str) -> None:
@@ -126,10 +121,6 @@ class ConcurrencyPolicy:
         if self.is_limiting:
             failures = Ceiling(self._floor, self._baseline, MAX_USUAL_FAILURES, log)
             task.limit = TaskLimit(self._floor, maximum, failures, self.memory, self._clock_offset)
-            if name in self._saved_proofs:
-                task.limit.restore(self._saved_proofs.pop(name))
-            if name in self._saved_fixed_services:
-                self._fixed_rules.assign(task, self._service(self._saved_fixed_services.pop(name)))
         return task
 
     def _service(self, host: str) -> Service:
@@ -288,7 +279,6 @@ class ConcurrencyPolicy:
         *,
         running_at_start: int,
         number: int = 0,
-        in_child: bool = False,
     ) -> None:
         """Count a run, which ``task.running`` still includes. ``on_started`` has returned its ``number``."""
         task.ended += 1
@@ -305,8 +295,6 @@ class ConcurrencyPolicy:
         limit = task.limit
         if limit is None:
             return
-        if not in_child:
-            limit.is_proof_untested = False
         if verdict is SUCCESS:
             limit.failures.on_success(running_at_start, started_at, now, task.is_experimenting)
             if is_proof:
@@ -448,79 +436,3 @@ class ConcurrencyPolicy:
         """Describe the hosts that refuse every call."""
         found = [(host, each.outage(now)) for host, each in self._services.items() if each.refusals]
         return dict([(host, row) for host, row in found if row][-MAX_LISTED:])
-
-    def learned(self) -> dict[str, dict[str, Any]]:
-        """Return what to remember of each service in use. A ``ceiling`` of 0 means none."""
-        return {
-            host: {
-                "ceiling": 0 if each.refused_account else each.ceiling.learned,
-                "confirmations": each.ceiling.confirmations,
-                "mail_senders": sorted(task.name for task in each.fixed_users),
-            }
-            for host, each in self._services.items()
-            if each.users or each.fixed_users
-        }
-
-    def restore(self, learned: Mapping[str, Mapping[str, Any]]) -> None:
-        """Begin with what an earlier process has ``learned``. Each row also has the Unix time ``saved_at``.
-
-        What this process has already found out comes first.
-        """
-        for host, row in learned.items():
-            if row["ceiling"] and self._service(host).ceiling.state is OPEN:
-                cut_at = row["saved_at"] - self._clock_offset
-                self._service(host).ceiling.restore(row["ceiling"], row["confirmations"], cut_at)
-            for name in row["mail_senders"]:
-                if name not in self._tasks:
-                    self._saved_fixed_services[name] = host
-                elif not self._has_ended(name):
-                    self._fixed_rules.assign(self._tasks[name], self._service(host))
-
-    def proofs(self) -> dict[str, Proof]:
-        """Return the proven concurrency of each task name, as far as its ceilings allow it.
-
-        A borrowed proof is left out until a run has ended. Otherwise workers that start together would add theirs up.
-        """
-        proofs = dict(self._saved_proofs)
-        for name, task in list(self._tasks.items()):
-            if task.limit is not None:
-                ceilings = (task.limit.failures, *(service.ceiling for service in task.services))
-                if proof := task.limit.proof(min(each.learned or math.inf for each in ceilings)):
-                    proofs[name] = proof
-        for name in self._borrowed:
-            if not self._has_ended(name):
-                proofs.pop(name, None)
-        return proofs
-
-    def restore_proof(self, name: str, proof: Proof) -> None:
-        """Let a task name begin with another process's proof, unless its runs have already ended here."""
-        self._borrowed.pop(name, None)
-        self._begin_with(name, proof)
-
-    def borrow_proof(self, name: str, stored: StoredProof) -> None:
-        """Like ``restore_proof``, with a share of a proof from the broker. A restored proof comes first."""
-        task = self._tasks.get(name)
-        has_proof = name in self._saved_proofs
-        if task is not None and task.limit is not None:
-            has_proof = task.limit.proof(math.inf) is not None
-        if not has_proof and not self._has_ended(name):
-            self._borrowed[name] = stored
-            self._begin_with(name, stored.share(self._nodes))
-
-    def share_borrowed_proofs(self, nodes: int) -> None:
-        """Note that at least that many nodes are running, including this one."""
-        if nodes > self._nodes:
-            self._nodes = nodes
-            for name, stored in self._borrowed.items():
-                self._begin_with(name, stored.share(nodes))
-
-    def _has_ended(self, name: str) -> bool:
-        """Return whether a run of that task name has ended in this process."""
-        return name in self._tasks and self._tasks[name].ended > 0
-
-    def _begin_with(self, name: str, proof: Proof) -> None:
-        task = self._tasks.get(name)
-        if task is None:
-            self._saved_proofs[name] = proof
-        elif task.limit is not None and not task.ended:
-            task.limit.restore(proof)

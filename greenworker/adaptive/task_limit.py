@@ -6,7 +6,6 @@ Rules:
   when their service is overloaded. Neither do runs that end no faster than they would one at a time.
 * A run that is no slower than usual proves the concurrency at its start, and what is proven is kept. The concurrency
   at its end would be no proof: the later runs may all be waiting in the service's queue.
-* The speed and size of a few runs in children say nothing against a restored proof. Their failures do.
 """
 
 from __future__ import annotations
@@ -20,9 +19,10 @@ from dataclasses import dataclass
 from greenworker.adaptive.ceiling import PROBING, Ceiling
 from greenworker.adaptive.memory import MemoryBudget
 from greenworker.adaptive.run_times import SERIAL_STREAK, SLOW_STREAK, RunTimes
-from greenworker.protocol.proofs import PROOF_LIFETIME, Proof
+from greenworker.base.units import DAY, HOUR
 
 SPARE = 1.25  # times the proven concurrency. If a service hangs, tasks start up to the limit, and all of them fail
+PROOF_LIFETIME = DAY + HOUR  # without use; the extra hour lets a daily job find it
 SHORT_RUN = 1.0  # seconds; for shorter runs, it costs little to wait for one success after any lull
 LONG_LULL = 900.0  # seconds without a success, after which longer runs do so too
 MIN_PERIOD = 2.0  # seconds between reviews
@@ -67,7 +67,6 @@ class TaskLimit:
         self._earned: float = self._floor
         self._proven = 0.0
         self._fitted = 0.0  # as much of that as this process has seen to fit into its memory
-        self.is_proof_untested = False  # from ``restore`` until a green run ends, or as many as were proven succeed
         self._useful = 0  # there is no need to earn more than this
         self._careful_below = 0
         self._lock_cap = math.inf
@@ -110,24 +109,6 @@ class TaskLimit:
         start = f"{self._proven:.0f} at once have worked" if self._proven > self._floor else "it starts at one per core"
         return cause, f"{start}, and it grows with each run that ends well"
 
-    def proof(self, ceiling: float) -> Proof | None:
-        """Return what a new process should begin with, so that it stays within ``ceiling``."""
-        if not self._proven or self._times.usual == math.inf:
-            return None
-        concurrency = min(self._proven, ceiling / SPARE)
-        offset = self._clock_offset
-        return Proof(concurrency, self._proof_used_at + offset, self._succeeded_at + offset, self._times.usual)
-
-    def restore(self, proof: Proof) -> None:
-        """Begin with another process's ``proof``. The code may have changed, so the tasks' size is unknown."""
-        self._proven = proof.concurrency
-        self.is_proof_untested = True
-        self._proof_used_at = proof.used_at - self._clock_offset
-        self._succeeded_at = proof.succeeded_at - self._clock_offset
-        self._longest = self._times.usual = proof.usual_seconds
-        self._earned = max(self._floor, min(SPARE * self._proven, self._memory.unmeasured_cap()))
-        self._period_end = -math.inf
-
     def on_started(self, now: float, running: int) -> int:
         """Count a start, which ``running`` includes, and return the run's number."""
         if running == 1:
@@ -145,11 +126,6 @@ class TaskLimit:
         self._succeeded_at = now
         self._peaks.seconds = max(self._peaks.seconds, now - started_at)
         if started_at < self._lowered_at:
-            return
-        if load >= int(self._proven):
-            self.is_proof_untested = False
-        if self.is_proof_untested:  # a child may be cold, or examine the run
-            self._use_proof(load, now)
             return
         times = self._times
         times.add(now - started_at, now - previous_end, load)
@@ -206,9 +182,6 @@ class TaskLimit:
             self._proven = max(self._proven, load)
         if self._earned - 1 < self.limit < self._useful:
             self._earned += CAREFUL_GROWTH if self.limit < self._careful_below else 1
-        self._use_proof(load, now)
-
-    def _use_proof(self, load: int, now: float) -> None:
         if 2 * load >= self._proven:
             self._proof_used_at = now
         self._earned = max(self._earned, SPARE * self._proven)
@@ -240,8 +213,7 @@ class TaskLimit:
             self.memory_cap = max(self.memory_cap, SPARE * self._fitted)
         elif self.memory_cap < SPARE * sized:  # the way up must be measured each time: other names may take the room
             self._fitted = 0
-            if not self.is_proof_untested:
-                self._proven = 0
+            self._proven = 0
         self._update()
 
     def on_backlog(self, now: float, ages: Sequence[float], computing: float = 0.0) -> None:

@@ -25,7 +25,7 @@ from greenworker.broker.drivers import driver_class_for, make_driver
 from greenworker.broker.failed_tasks import FailedStore
 from greenworker.broker.history import HistoryStore
 from greenworker.broker.publisher import Publisher, PublisherOptions
-from greenworker.broker.task_stores import CONTROL_STATE, EntryStore, RevokeStore, StartLog
+from greenworker.broker.task_stores import CONTROL_STATE, RevokeStore, StartLog
 from greenworker.errors import AppError, BrokerError, SettingsError
 from greenworker.limits.store import LimitStore, LimitStoreOptions
 from greenworker.protocol.control_state import PersistedCommand, latest_commands
@@ -315,21 +315,6 @@ def revoke_store(settings: Settings) -> RevokeStore:
 def control_state_store(settings: Settings) -> RevokeStore:
     """Return the broker's store of control state (protocol/control_state.py) for workers that start later."""
     return driver_for(settings).revoke_store(CONTROL_STATE)
-
-
-def learned_entries(settings: Settings, app_name: str, project_path: str | None) -> EntryStore | None:
-    """Return the store of what an app's workers have learned: on the first of ``servers`` that can keep it, or None.
-
-    A new container must find it, so the project's path counts only on the embedded broker, which projects share.
-    """
-    broker = driver_for(settings)
-    parts = [app_name, settings.broker.global_keyprefix or "", project_path if broker.is_file else None]
-    for server in servers(settings):
-        store = server.learned_entries(f"{zlib.crc32(ascii(parts).encode()):08x}")
-        if store is not None:
-            return store
-        parts.append(Driver.identity(broker, 0.0))  # any later server may serve several brokers
-    return None
 
 
 def failed_store(settings: Settings) -> FailedStore | None:

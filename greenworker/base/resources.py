@@ -143,13 +143,6 @@ def cpu_limit(groups: Path = GROUPS, root: Path = ROOT) -> float:
     return min(shares)
 
 
-def idle_seconds(cpus: Collection[int], stat: Path = Path("/proc/stat")) -> float:
-    """Return the seconds that these CPUs have been idle or waited for I/O in total, or 0 if the kernel does not say."""
-    names = {f"cpu{number}" for number in cpus}
-    rows = (line.split() for line in _read(stat).splitlines() if line.startswith("cpu"))
-    return sum(int(row[4]) + int(row[5]) for row in rows if row[0] in names) / os.sysconf("SC_CLK_TCK")
-
-
 def _directories(controller: str, groups: Path, root: Path) -> Iterator[Path]:
     """Yield the directories of this process's cgroup and its ancestors, for cgroups v1 and v2.
 

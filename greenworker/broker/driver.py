@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
     from greenworker.broker.source import Source, SourceOptions
-    from greenworker.broker.task_stores import EntryStore, RevokeStore, StartLog
+    from greenworker.broker.task_stores import RevokeStore, StartLog
     from greenworker.green.base import LoopWaiter
     from greenworker.limits.store import LimitStore, LimitStoreOptions, SideQueueIndex
     from greenworker.results.store import ResultsOptions, ResultStore
@@ -185,10 +185,6 @@ class Driver:
         """Return the store for beat's lease and progress."""
         scheme = scheme_of(self.urls[0])
         raise BrokerError(f"beat needs RabbitMQ, Redis, PostgreSQL or the embedded broker; [broker] url is {scheme}://")
-
-    def learned_entries(self, project: str) -> EntryStore | None:
-        """Return the store of what the workers of ``project`` have learned, or None if this broker cannot keep it."""
-        return None
 
     def revoke_store(self, topic: str = "revoked") -> RevokeStore:
         """Return the store in which revokes persist for workers that start later.

@@ -1,4 +1,4 @@
-"""Interfaces of cluster-wide stores: revoked tasks, what workers have learned, and redelivered tasks that are running.
+"""Interfaces of cluster-wide stores: revoked tasks, and redelivered tasks that are running.
 
 **Revoked tasks** are stored for workers that start later or were disconnected when a revoke was broadcast. A revoke is
 stored first and then broadcast. On every connect, a worker starts listening first and then reads the store. With this
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from typing import Protocol
@@ -58,19 +58,6 @@ class NullRevokeStore:
 
     def read(self, timeout: float) -> RevokedTasks:
         return RevokedTasks()
-
-
-ChooseEntries = Callable[[Sequence[str]], set[str]]
-
-
-class EntryStore(Protocol):
-    """The entries of protocol/learned.py for one project, in no order. It connects and fails like RevokeStore."""
-
-    def add(self, entries: Sequence[str], timeout: float) -> None:
-        """Add ``entries`` and wait until the broker has stored them."""
-
-    def sift(self, keep: ChooseEntries, timeout: float) -> None:
-        """Call ``keep`` with all entries, and delete those that it does not return. Other readers may have to wait."""
 
 
 START_RECORD_TTL = 7 * units.DAY  # a record that is neither deleted nor read expires after this long

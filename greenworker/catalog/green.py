@@ -53,7 +53,7 @@ ROWS = (
             "https://github.com/python-greenlet/greenlet/pull/172",
         ),
         loss="Threads lose their task, and code in `asyncio.to_thread` hangs",
-        code="green/eventlet.py green/patching.py green/direct_use.py",
+        code="green/eventlet.py green/patching.py",
         tested=EVENTLET,
         patches={
             "eventlet": "monkey_patch",
@@ -235,13 +235,12 @@ ROWS = (
     Row(
         name="timeouts",
         kind=Kind.BUILT_IN,
-        change="A task's timeouts end with it, and its direct use of gevent or eventlet is noticed.",
+        change="A task's timeouts end with it.",
         reason="A timeout fires in its greenlet, whichever task runs there by then.",
-        loss="A forgotten timeout interrupts the next task, or a task is wrongly taken to need gevent",
-        code="green/shared.py green/direct_use.py",
+        loss="A forgotten timeout interrupts the next task",
+        code="green/shared.py",
         tested=GEVENT,
-        patches={"gevent:Timeout": "__init__ start", "eventlet:Timeout": "__init__ start"},
-        optional_names={"gevent:Timeout": "_start_new_or_dummy"},
+        patches={"gevent:Timeout": "start", "eventlet:Timeout": "start"},
     ),
     Row(
         name="subprocess",

@@ -43,7 +43,7 @@ ROWS = (
         kind=Kind.BUILT_IN,
         change="Forks, terminals and changes of the environment or the directory are noticed.",
         reason="They affect all tasks in a process.",
-        loss="Such tasks would run green",
+        loss="The doctor would propose such tasks for green threads",
         code="green/fork_watch.py execution/shared_state.py sharing/environment.py",
         patches={"multiprocessing.process:BaseProcess": "start", "os": "chdir openpty putenv"},
     ),

@@ -135,10 +135,8 @@ class WorkerSignals:
         random.seed()  # as billiard does: an import may have set a fixed seed
         set_up_django_when_spawned()
         self._celery.loader.init_worker_process()
-        responses = celery_signals.worker_process_init.send(sender=self._hostname)  # which logs the receivers' errors
-        errors = [each for _, each in responses if isinstance(each, Exception)]
-        if errors and os.getpid() == self._worker.pid:
-            self._controller.isolation.on_init_failed(errors[0])
+        celery_signals.worker_process_init.send(sender=self._hostname)
+        self._register_tasks()  # a child has to know those that boot steps have imported
 
     def ready(self) -> None:
         """Send worker_ready. Called on the first connection, just before consuming starts.

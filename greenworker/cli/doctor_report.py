@@ -7,14 +7,12 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 
-from greenworker.cli.replies import verdict_table
 from greenworker.cli.terminal import Console, Group, Table, Text, multiline
 from greenworker.diagnosis.costs import BUSY_RUNS
-from greenworker.diagnosis.holds import HELD
 from greenworker.diagnosis.model import OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
 from greenworker.diagnosis.tasks import TaskSummary, not_examined
-from greenworker.isolation.placement.profiles import EXAMINED_RUNS
-from greenworker.settings.named import AUTO, GREEN, PROCESS
+from greenworker.settings.named import GREEN, PROCESS
+from greenworker.sharing.hazards import EXAMINED_RUNS
 
 MAX_TASKS = 30  # rows
 FIGURES = ("Task", "Runs", "Failed", "Retried", "Caught", "Average")
@@ -24,12 +22,6 @@ MAX_NOT_RUN = 12
 MAX_EXPLAINED = 5
 STYLES = {OK: "green", UNKNOWN: "dim", WARNING: "yellow", PROBLEM: "bold red"}
 ADVISED_COMMAND = re.compile(r"(?<!No )\bgreenworker (beat|control|dead|doctor|inspect|migrate|queues|task|top)\b")
-
-
-def print_holds(findings: Sequence[Finding]) -> None:
-    for each in findings:
-        if each.kind == HELD:
-            Console().print(Text(f"{each.text}.", "bold"), Group(multiline(f"Fix: {each.fix}."), indent=2), "")
 
 
 def print_gain(found: Deployment, tasks: Sequence[TaskSummary], write_command: str | None) -> None:
@@ -45,7 +37,7 @@ def print_gain(found: Deployment, tasks: Sequence[TaskSummary], write_command: s
         console.print(f"{len(waiting)} busy task name(s) mostly wait. One core could run this many at once:")
         console.print(Group(*waiting[:MAX_EXPLAINED], indent=2))
         if fixed := [node.setup.baseline for node in found.facts.values() if node.setup and node.setup.is_fixed]:
-            console.print(f"At present, a fixed concurrency lets a worker process run only {min(fixed)} tasks at once.")
+            console.print(f"At present, a worker process runs at most {min(fixed)} tasks at once.")
     elif too_few:
         console.print(
             f"It is too early to say what {listing(too_few)} would gain from green threads. That takes {BUSY_RUNS} "
@@ -61,7 +53,7 @@ def print_gain(found: Deployment, tasks: Sequence[TaskSummary], write_command: s
 def _describe_gain(task: TaskSummary) -> str:
     text = f"{task.name}: about {task.per_core:,}"
     if login := task.facts.login_limit:
-        return f"{text}, but each worker lets only {login.limit} connect to {login.host} unless it has a max_running"
+        return f"{text}, but without a max_running, concurrency = auto lets {login.limit} connect to {login.host}"
     return text
 
 
@@ -73,9 +65,6 @@ def print_tasks(found: Deployment, tasks: Sequence[TaskSummary]) -> None:
         if len(tasks) > MAX_TASKS:
             console.print(f"These are the {MAX_TASKS} of {len(tasks)} task names with the most runs; --json has more")
         console.print()
-    automatic = {task.name: task.facts for task in shown if task.facts.isolation == AUTO}
-    if verdicts := [(name, facts.place, str(facts.place_reason)) for name, facts in automatic.items() if facts.place]:
-        console.print(verdict_table(verdicts), "")
     if names := not_examined(found):
         more = f" and {len(names) - MAX_NOT_RUN} more; --json has more" if len(names) > MAX_NOT_RUN else ""
         console.print(f"Not run yet, so not checked for shared state: {', '.join(names[:MAX_NOT_RUN])}{more}", "")
@@ -128,11 +117,11 @@ def _shared_state_evidence(task: TaskSummary) -> str:
         return "shares state"
     if runs is None:
         return "not checked for shared state" if task.suits == GREEN else ""
-    if task.suits == PROCESS or task.facts.isolation == AUTO:
+    if task.suits == PROCESS:
         return ""
     if not runs:
         return "not checked for shared state"
-    if runs < EXAMINED_RUNS:
+    if runs < EXAMINED_RUNS and task.facts.in_children:
         return f"being checked for shared state: {runs} of {EXAMINED_RUNS} runs"
     return f"no shared state in {runs:,} runs"
 
@@ -164,8 +153,7 @@ def print_findings(findings: Sequence[Finding]) -> None:
         grid.add_row(Text(each.level.ljust(level_width), STYLES[each.level]), each.check.ljust(check_width), each.text)
         console.print(grid, soft_wrap=bool(ADVISED_COMMAND.search(each.text)))  # a command must stay on one line
         if each.fix:
-            text = "see the top of this report" if each.kind == HELD else each.fix
-            fix = Group(multiline(f"Fix: {text}"), indent=level_width + check_width + 2 * grid.gap)
+            fix = Group(multiline(f"Fix: {each.fix}"), indent=level_width + check_width + 2 * grid.gap)
             console.print(fix, soft_wrap=bool(ADVISED_COMMAND.search(each.fix)))
     counts = Counter(each.level for each in findings)
     console.print("", f"{counts[PROBLEM]} problem(s), {counts[WARNING]} warning(s)")

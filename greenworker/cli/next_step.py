@@ -1,8 +1,8 @@
 """The settings and the command line that ``greenworker doctor --write`` proposes.
 
-Rule: the file is added to the worker's present settings, and removes no protection. It never has ``isolation = green``
-or ``begins_green``, which would outlast the code that was examined. Because only one section applies to a task, a new
-section repeats the values of the one that it hides.
+Rule: the file is added to the worker's present settings. It turns a task green only if the examination has found
+nothing against that, and its comments say what the operator vouches for. Because only one section applies to a task,
+a new section repeats the values of the one that it hides.
 """
 
 from __future__ import annotations
@@ -19,20 +19,25 @@ from typing import NamedTuple
 from greenworker.base import patterns
 from greenworker.cli.output import one_line
 from greenworker.diagnosis.facts import Limit, Setup
-from greenworker.diagnosis.holds import LOGINS
-from greenworker.diagnosis.losses import NOTABLE_SHARE, Losses
+from greenworker.diagnosis.losses import NOTABLE_SHARE
 from greenworker.diagnosis.model import Deployment, Finding, max_running, section_for
 from greenworker.diagnosis.tasks import TaskSummary, known_to_share
-from greenworker.isolation.placement.verdicts import Cause
 from greenworker.settings.ini import OWN_DROP_INS, SERVICE_DIRECTORY
-from greenworker.settings.named import AUTO, PROCESS
+from greenworker.settings.named import GREEN, PROCESS
 from greenworker.settings.table import ROW_BY_NAME
 
 WANTED_GAIN = 4  # times the baseline; if fewer runs fit on a core, the core would be the limit
-NO_CANDIDATE = "no task has so far been busy, mostly waited, and been able to run in green threads"
+LOGINS = {"mail": 20, "ssh": 8}  # OpenSSH refuses more than 10 at once by default
+NO_CANDIDATE = "no task has so far been busy, mostly waited, and passed its examination or run in green threads"
 WORKERS_DIFFER = (
-    "The workers differ, so one file cannot set their concurrency. To let a worker run more at once, replace its -c N "
-    "with --min-concurrency N"
+    "The workers differ, so one file cannot set their concurrency. To let a worker run more green tasks at once, "
+    "replace its concurrency N with min_concurrency = N and children = N"
+)
+VOUCHING = (
+    "It mostly waits, and nothing against green threads was found in {runs} examined runs. That is no proof. With this "
+    "line, you vouch that its runs can overlap in one process: that neither the task nor anything that it calls keeps "
+    "a run's data in a global or in a file named after the process, skips its work while another run holds a lock, or "
+    "crashes the process"
 )
 HEADER = "# Proposed by greenworker doctor from the runs so far. Review it, and ask the doctor again once it applies."
 
@@ -61,11 +66,13 @@ def propose(found: Deployment, tasks: Sequence[TaskSummary], findings: Sequence[
     for each in *cures, *_for_tasks(found, tasks):
         if not any(patterns.matches(each.section, earlier.section) for earlier in chosen):
             chosen.append(each)
-    return [*_for_worker(found, tasks), *sorted(chosen, key=lambda each: each.section)]
+    turned_green = {each.section for each in chosen if each.values.get("isolation") == GREEN and not each.doubt}
+    green = [task for task in tasks if not task.facts.in_children or section_for("task", task.name) in turned_green]
+    return [*_for_worker(found, green), *sorted(chosen, key=lambda each: each.section)]
 
 
 def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Proposal]:
-    """Propose the concurrency and the processes for [worker], or say why the concurrency stays as it is."""
+    """Propose the concurrency, the children and the processes for green ``tasks``, or say why they stay as they are."""
     workers = setups(found)
     setup = workers[0]
     if setup.name or len({(each.baseline, each.may_grow, each.processes) for each in workers}) > 1:
@@ -76,12 +83,16 @@ def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Pro
         return
     waiting = [(task.costs.seconds, task.per_core) for task in tasks if task.costs and task.per_core]
     if not (waiting and setup.may_grow):
-        seen = "the worker's pool, -c 1 or max_tasks_per_child = 1 asks for that" if waiting else NO_CANDIDATE
+        seen = NO_CANDIDATE if setup.may_grow else "the worker's pool, -c 1 or max_tasks_per_child = 1 asks for that"
         yield Proposal("worker", {}, f"The concurrency stays as it is, because {seen}")
         return
     baseline = setup.baseline * (setup.processes or 1)
     if setup.is_fixed:
         yield _free_concurrency(setup, baseline)
+    has_children_by_default = any(task.in_children and not task.has_own_isolation for _, task in found.task_facts())
+    if has_children_by_default and setup.is_fixed and setup.children is None:
+        seen = f"The other tasks stay in child processes, and still run at most {baseline} at once"
+        yield Proposal("worker", {"children": baseline}, seen)
     # A task of which ``per_core`` runs fill a core computes for 1 / per_core of its time. From that follows how many
     # runs of the present mix of tasks fill a core, and so how many processes WANTED_GAIN times the baseline needs.
     cpu_seconds = sum(seconds / per_core for seconds, per_core in waiting)
@@ -93,22 +104,18 @@ def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Pro
 
 
 def _free_concurrency(setup: Setup, baseline: int) -> Proposal:
-    """Propose to turn a fixed concurrency into the minimum of ``concurrency = auto``.
-
-    With ``--thread-safe``, only make a remark. The advice in ``diagnosis/holds`` pairs that flag with a ``-c`` of as
-    many calls as the service takes, so that number is meant as an upper limit.
-    """
-    if setup.is_thread_safe:
+    """Propose to turn a fixed concurrency into the minimum of ``concurrency = auto``, unless it is an upper limit."""
+    if setup.is_upper_limit:
         return Proposal("worker", {}, "The concurrency stays as it is, because it is what your service takes")
     seen = (
-        f"The worker may run up to {baseline} tasks at once. It keeps that, and runs more while they go well, so "
-        f"{baseline} is no longer an upper limit. "
+        f"The worker runs up to {baseline} tasks at once. It keeps that, and runs more green tasks while they go well, "
+        "up to 1,000. With these lines, you vouch that your services can take that. The worker backs off when one "
+        "refuses calls, but those calls are lost unless the task retries, so give a fragile service a max_running"
     )
-    if setup.is_prefork:
-        seen += "Tasks with isolation = process may get more children, unless you set children"
-    else:
-        seen += "Its green tasks are not examined, so check first that they keep no run's data in a global"
-    return Proposal("worker", {"concurrency": "auto", "min_concurrency": baseline}, seen)
+    if not setup.is_prefork:
+        seen += ". Green tasks are not examined, so check first that they keep no run's data in a global"
+    values = {"concurrency": "auto", "min_concurrency": baseline}
+    return Proposal("worker", {**values, "autoscale": ""} if setup.has_autoscale else values, seen)
 
 
 def _for_tasks(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Proposal]:
@@ -118,13 +125,12 @@ def _for_tasks(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Prop
             "processes too. The doctor's report says what to change in the code"
         )
         yield Proposal(section_for("task", name), {"isolation": PROCESS}, seen)
-    may_go_green = all(setup.may_grow and setup.is_prefork for setup in setups(found))
-    examined = {name for name, task in found.task_facts() if task.outlook == Cause.EXAMINED}
+    workers = setups(found)
     for task in tasks:
         losses = task.losses
-        suits_auto = task.facts.isolation == PROCESS and task.suits == AUTO and task.may_run_green
-        if may_go_green and suits_auto and task.name in examined:
-            yield _to_auto(losses)
+        is_candidate = task.facts.in_children and task.facts.is_examined and task.suits == GREEN and task.per_core
+        if is_candidate and all(setup.may_grow for setup in workers):
+            yield _to_green(task, workers)
         if losses.has_met_limit_everywhere and losses.has_failed_repeatedly and not task.facts.max_running:
             seen = f"It has met a limit: {losses.met_limits[0].reason}"
             yield Proposal(section_for("limit", task.name), max_running(losses.met_limit), seen)
@@ -132,12 +138,14 @@ def _for_tasks(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Prop
             yield _more_logins(task.name, task.facts.login_limit)
 
 
-def _to_auto(task: Losses) -> Proposal:
-    seen = "It computes little, and no shared state was found in the runs that were examined"
+def _to_green(task: TaskSummary, workers: Sequence[Setup]) -> Proposal:
+    seen = VOUCHING.format(runs=task.facts.watched_runs)
+    if any(setup.recycles_children for setup in workers):
+        seen += ". It must not leak memory either, because only children are replaced after some tasks or at some size"
     doubt = ""
-    if task.share("all") >= NOTABLE_SHARE:
-        doubt = f"{task.share('all'):.0%} of its runs have gone wrong: first check that more at once cannot add to that"
-    return Proposal(section_for("task", task.name), {"isolation": AUTO}, seen, doubt)
+    if (share := task.losses.share("all")) >= NOTABLE_SHARE:
+        doubt = f"{share:.0%} of its runs have gone wrong: first check that more at once cannot add to that"
+    return Proposal(section_for("task", task.name), {"isolation": GREEN}, seen, doubt)
 
 
 def _more_logins(name: str, limit: Limit) -> Proposal:
@@ -168,7 +176,7 @@ def as_ini(proposals: Sequence[Proposal], found: Deployment) -> str:
             lines += ["", header]
         comment = f"{each.seen}. NOT SET, because {each.doubt}." if each.doubt else f"{each.seen}."
         lines += [f"# {line}" for line in textwrap.wrap(one_line(comment), 110)]
-        lines += [f"{mark}{key} = {value}" for key, value in each.values.items()]
+        lines += [f"{mark}{key} = {value}".rstrip() for key, value in each.values.items()]
         present, _ = _present_values(each, found)
         if kept := [f"{mark}{key} = {value}" for key, value in present.items() if key not in each.values]:
             lines += ["# From the section that has applied so far:", *kept]

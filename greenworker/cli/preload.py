@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import pkgutil
 import sys
 import threading
@@ -28,8 +29,8 @@ logger = logging.getLogger(__name__)
 
 # Imported on demand elsewhere, because a single process may do without them
 LAZY_MODULES = (
-    "greenworker.isolation.placement.self_check",
-    "greenworker.isolation.placement.state_watch",
+    "greenworker.isolation.advice.self_check",
+    "greenworker.isolation.advice.state_watch",
     "greenworker.scheduling.gates.child",
     "greenworker.worker.child",
 )
@@ -59,6 +60,12 @@ class Preload:
     def serve_worker(self, app: App) -> Fork | None:
         """Like ``serve_import``, after ``begin_worker``."""
         return self._serve(WORKER_TEMPLATE_VARIABLE, app, lambda: ProbeCheck(app, self._hazards))
+
+    def exec_environ(self) -> dict[str, str]:
+        """Return the variables that leave the unanswered requests to the program that replaces this one."""
+        for request in self._requests.values():
+            os.set_inheritable(request.descriptor, True)
+        return {variable: request.text for variable, request in self._requests.items()}
 
     def _serve(self, variable: str, app: App, get_duties: Callable[[], ParentDuties | None]) -> Fork | None:
         request = self._requests.pop(variable, None)

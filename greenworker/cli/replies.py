@@ -1,13 +1,13 @@
 """Prints the replies to a remote-control command: in one table if all are short, otherwise node by node.
 
 The layout depends on the shape of the reply, not on the command, so that custom commands look good too. There are
-layouts for Celery-style tasks and queues, verdicts, uniform records, lists, mappings and text.
+layouts for Celery-style tasks and queues, where tasks run, uniform records, lists, mappings and text.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -22,8 +22,8 @@ MAX_GROUP_ROWS = 5  # tasks listed above a stack that they share
 MAX_OVERFLOW = 1.2  # a table is split up if its cells need more than this multiple of the terminal width
 NO_WRAP_FIELDS = frozenset({"id", "age", "host"})  # fields that are never wrapped
 WRAPPED_WIDTHS = {"tasks": 30, "reason": 50}  # columns that suffice for the fields that wrap well
-PLACES = {"barred": "children only"}  # in the words of a reader without the glossary
-CHILD_FIELDS = ("children", "max_children", "busy", "waiting", "hangs")  # shown above the verdicts
+CHILD_FIELDS = ("children", "max_children", "busy", "waiting")  # shown above the tasks
+PLACES = {"green_tasks": "green", "tasks": "children"}  # the keys of ``inspect isolation``
 DIGITS = 4  # decimal places; more would be noise, as in a node's CPU times
 
 
@@ -101,27 +101,22 @@ def render_reply(reply: Any, width: int) -> Renderable:
     return multiline(text_of(reply))
 
 
-def verdict_table(verdicts: Iterable[tuple[str, str, str]]) -> Table:
+def _isolation_table(reply: Mapping[str, Any]) -> Table:
     """Render task names, each with its place and reason. Those that agree in both share a row."""
-    names: dict[tuple[str, str], list[str]] = {}
-    for name, place, reason in sorted(verdicts):
-        names.setdefault((PLACES.get(place, place), reason), []).append(name)
     table = Table("Tasks", "Place", "Reason")
-    for verdict in sorted(names):
-        table.add_row(", ".join(names[verdict]), *verdict)
+    for key, place in PLACES.items():
+        names: dict[str, list[str]] = {}
+        for name, reason in sorted(reply[key].items()):
+            names.setdefault(reason, []).append(name)
+        for reason, group in names.items():
+            table.add_row(", ".join(group), place, reason)
     return table
 
 
 def _rows(reply: Mapping[str, Any], width: int) -> Renderable:
-    """Render a mapping as name-value rows, and any verdicts below them. Nested names are joined with dots."""
-    if reply.keys() >= {"verdicts", *CHILD_FIELDS}:
-        verdicts = [(name, each["place"], each["reason"]) for name, each in reply["verdicts"].items()]
-        fields = {key: reply[key] for key in CHILD_FIELDS}
-        if reply.get("usual_children", reply["max_children"]) < reply["max_children"]:
-            extra = f"{reply['max_children']} if tasks with other names would have to wait"
-            fields["max_children"] = f"{reply['usual_children']}, or {extra}"
-        children = _rows(fields, width)
-        return Group(children, "", verdict_table(verdicts)) if verdicts else children
+    """Render a mapping as name-value rows, and where tasks run below them. Nested names are joined with dots."""
+    if reply.keys() >= {*PLACES, *CHILD_FIELDS}:
+        return Group(_rows({key: reply[key] for key in CHILD_FIELDS}, width), "", _isolation_table(reply))
     table = Table("", "", gap=2)
     rows = list(_flat(reply))
     left = width - max((len(name) for name, _ in rows), default=0) - 2

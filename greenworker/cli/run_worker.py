@@ -9,6 +9,7 @@ import os
 import resource
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -22,6 +23,7 @@ from greenworker.celery_compat.import_hook import replace_build_tracer
 from greenworker.cli.celery_flags import ignored_flags
 from greenworker.cli.detach import DETACHED_VARIABLE, close_report, detached_output, finish_detaching, report_loaded
 from greenworker.cli.output import announce
+from greenworker.cli.pool_choice import GREEN_POOL, NATIVE_POOL, POOL_VARIABLE
 from greenworker.cli.process import (
     STARTED_VARIABLE,
     Invocation,
@@ -44,15 +46,19 @@ from greenworker.cli.project import (
 from greenworker.cli.version_check import check_private_names
 from greenworker.consumer.control import NameTakenError
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, GreenworkerError, SettingsError, StateFolderError
-from greenworker.green.backends import get_backend
-from greenworker.green.patching import GREEN_POOLS, PatchFinding, blocking_drivers, check
+from greenworker.green.backends import get_backend, is_patched
+from greenworker.green.patching import PatchFinding, blocking_drivers, check, prepared_pool
+from greenworker.green.unpatching import is_patched_by_project
 from greenworker.integrations.registry import registry
 from greenworker.integrations.socketio import socketio_warnings
 from greenworker.integrations.structlog import structlog_warnings
+from greenworker.isolation.modes import Modes
+from greenworker.isolation.saved_bars import check_saved_bars
 from greenworker.service.handover import CRASHED_VARIABLE, HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, TEMPLATE_VARIABLES, WorkerIdentity
 from greenworker.service.logs import name_log_lines, use_native_handler_locks
 from greenworker.settings import Settings
+from greenworker.settings.baseline import has_native_pool
 from greenworker.settings.command_line import ExtraArguments, settings_from, settings_warnings
 from greenworker.settings.early import WORKER_NAME_VARIABLE, is_supervised
 from greenworker.settings.ini import CONFIG_VARIABLE
@@ -92,6 +98,13 @@ class LoadedProject(NamedTuple):
     link: TemplateLink | None = None
 
 
+class WrongPoolError(Exception):
+    """The import has shown that the worker needs another pool. ``environ`` is for its next start."""
+
+    def __init__(self, environ: Mapping[str, str]) -> None:
+        self.environ = environ
+
+
 class Forked(BaseException):
     """Unwinds a new fork of a template to where a worker gets its identity, which is in ``environ``."""
 
@@ -102,6 +115,7 @@ class Forked(BaseException):
 
 def run(namespace: argparse.Namespace) -> int:
     """Run the worker until it is stopped, and return the exit code."""
+    namespace.had_wrong_pool = bool(os.environ.pop(POOL_VARIABLE, None))  # a later restart may load other tasks
     invocation = Invocation.current()
     settings = settings_from(namespace)
     prepare(namespace)
@@ -155,6 +169,7 @@ def _own_settings(settings: Settings, namespace: argparse.Namespace) -> Settings
         raise SettingsError([f"expected a section [worker {name}], which has been removed: reload the service"])
     if name:
         settings = settings.by_worker[name]
+    settings = replace(settings, worker=replace(settings.worker, pool=prepared_pool()))
     return settings if namespace.uid is None else for_current_user(settings)
 
 
@@ -173,6 +188,7 @@ def _run_node(
     node_name = NodeName.choose(settings, os.environ, numbered=numbered, inherited=handover.name)
     pid_path = namespace.pidfile if identity is None else None  # otherwise the supervisor writes it
     name_log_lines(settings.worker_name)
+    environ: Mapping[str, str]  # for starting again
     templates = _template_requests(settings, _own_descriptors(node_name, identity))
     try:
         with (
@@ -188,17 +204,19 @@ def _run_node(
             for variable in TEMPLATE_VARIABLES:
                 invocation.environ.pop(variable, None)
             invocation.environ.pop(CRASHED_VARIABLE, None)  # a restart in this process is a deploy
-            project = _begin_worker(project, node_name, templates)
+            project = _begin_worker(project, node_name, templates, had_wrong_pool=namespace.had_wrong_pool)
             return _run(namespace, node_name, invocation, identity, handover, project=project)
     except NameTakenError as exc:
-        other = node_name.after_conflict(exc, os.environ)
+        # The old name is baked into logging, signals, state and whatever the project derived from it, so start over.
+        environ = node_name.after_conflict(exc, os.environ).exec_environ()
+    except WrongPoolError as exc:
+        environ = exc.environ
     except GreenworkerError:
         raise  # the caller prints its message
     except Exception as exc:  # in a Celery project, Python's own report would become a warning for each line
         logger.critical("The worker crashed: %r", exc, exc_info=True)
         return EXIT_SOFTWARE
-    # The old name is baked into logging, signals, state and whatever the project derived from it, so start over.
-    invocation.reexec(other.exec_environ())
+    invocation.reexec(environ)
     return EXIT_OK
 
 
@@ -239,21 +257,43 @@ def _import_project(namespace: argparse.Namespace, node_name: NodeName, invocati
     return LoadedProject(app)
 
 
-def _begin_worker(project: LoadedProject, node_name: NodeName, preload: Preload | None) -> LoadedProject:
+def _begin_worker(
+    project: LoadedProject, node_name: NodeName, preload: Preload | None, *, had_wrong_pool: bool
+) -> LoadedProject:
     """Return the project with its worker's settings, unless this process becomes a template before or after that."""
     app = project.app
     app.node_alias = node_name.alias
     if project.begun is not None and project.link is not None:
         return project._replace(begun=app.continue_worker(project.begun, node_name.settings.worker.name, project.link))
-    if preload is None:
-        return project._replace(begun=app.begin_worker(node_name.settings))
-    project = project._replace(warnings=project.warnings or socketio_warnings())
-    if fork := preload.serve_import(app):
-        raise Forked(project._replace(is_fork=True), fork.environ)
+    if preload is not None:
+        project = project._replace(warnings=project.warnings or socketio_warnings())
+        if fork := preload.serve_import(app):
+            raise Forked(project._replace(is_fork=True), fork.environ)
     project = project._replace(begun=app.begin_worker(node_name.settings))
-    if fork := preload.serve_worker(app):
+    modes = Modes(app)
+    if pool := _better_pool(app.settings, modes, had_wrong_pool=had_wrong_pool):
+        requests = {} if preload is None else preload.exec_environ()
+        raise WrongPoolError({**node_name.exec_environ(), **requests, POOL_VARIABLE: pool})
+    check_saved_bars(app.settings, modes)
+    if preload is not None and (fork := preload.serve_worker(app)):
         raise Forked(project._replace(is_fork=True, link=fork.link), fork.environ)
     return project
+
+
+def _better_pool(settings: Settings, modes: Modes, *, had_wrong_pool: bool) -> str | None:
+    """Return the pool with which to start again, if any. See ``pool_choice``."""
+    if not settings.origin("worker", "pool").is_default:
+        return None
+    if settings.worker.pool == NATIVE_POOL:
+        if not (modes.has_green_tasks or is_patched()):
+            return None
+        reason = "some tasks run green" if modes.has_green_tasks else "the project monkey-patches"
+        logger.info("Importing the project again, with green threads, because %s", reason)
+        return GREEN_POOL
+    if modes.has_green_tasks or had_wrong_pool or is_patched_by_project():
+        return None
+    logger.info("Importing the project again, without monkey-patching, because no task runs green")
+    return NATIVE_POOL
 
 
 def _own_descriptors(node_name: NodeName, identity: WorkerIdentity | None) -> list[int]:
@@ -337,6 +377,7 @@ def _run_preflight(namespace: argparse.Namespace, settings: Settings) -> None:
     app = _load(settings, namespace.extra)
     settings = app.use_settings(with_app_config_file(settings, app, namespace))
     check_steps(settings, app, project_steps(app))
+    check_saved_bars(settings, Modes(app))
     check_database_sharing(settings)
     check_private_names(settings)
     check((*namespace.patch_findings, *blocking_drivers(settings.worker.pool)), settings.worker.strict)
@@ -344,7 +385,7 @@ def _run_preflight(namespace: argparse.Namespace, settings: Settings) -> None:
 
 def _load(settings: Settings, extra: ExtraArguments) -> App:
     """Load ``[worker] app`` and import ``[worker] include``. Raise SettingsError or AppError on failure."""
-    if settings.worker.lazy_ca_certificates and settings.worker.pool in GREEN_POOLS:
+    if settings.worker.lazy_ca_certificates and not has_native_pool(settings):
         registry.install("certificates", get_backend(settings.worker.pool))
     if settings.worker.reuse_connections:
         registry.reuse_connections(settings.worker.pool)

@@ -138,7 +138,6 @@ class ConsumerNode:
         self.key_counts = parts.key_counts
         self.dispatcher = parts.services.dispatcher
         self.scheduler = parts.services.scheduler
-        self.learned_verdicts = parts.services.learned_verdicts
         self.pool = parts.pool
         self.pool_size = parts.pool_size
         self.revocations = parts.revocations

@@ -10,9 +10,6 @@ a node that has finished its own has replied.
 A list of revokes can have 2 MB. So greenworker's nodes reply with only the checksum of a long list, and this node then
 fetches the lists that differ from its own, from a few of them. Celery's nodes always reply with the whole list.
 
-The replies also have each task name's proven concurrency. A node that has none of its own begins with its share. It
-also divides the proofs from the broker by the number of nodes that have replied, because those may be starting too.
-
 The request uses a separate connection, because during a resource alarm RabbitMQ stops reading from any connection that
 has published.
 """
@@ -36,7 +33,6 @@ from greenworker.consumer.consumer import Consumer
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.protocol.control_state import latest_commands
 from greenworker.protocol.fields import MAX_CLOCK
-from greenworker.protocol.proofs import Proof, parse_proofs, share_of
 
 logger = logging.getLogger(__name__)
 
@@ -71,7 +67,6 @@ class Mingle(ConsumerStep[Consumer]):
         self._unshared: list[str] = []  # this node's revokes from before the sync, which others may lack
         self._checksum = 0  # of all its revokes from before the sync
         self._fetched: list[Any] = []  # the checksums of the lists fetched in this sync
-        self._proofs: dict[str, list[Proof]] = {}  # from the replies of this sync, by task name
         self._synced = threading.Event()  # set when tasks need not wait for more replies
         self._syncs = 0  # counts the syncs, so that one can tell whether a later one has begun
         mailbox = node_queue(consumer.parts.hostname)
@@ -122,7 +117,6 @@ class Mingle(ConsumerStep[Consumer]):
     def _ask(self, consumer: Consumer) -> None:
         self._unshared, self._fetched = consumer.parts.revocations.listing()[-MAX_SHARED:], []
         self._checksum = consumer.parts.revocations.checksum()
-        self._proofs = {}
         with self._connect(consumer) as connection:
             if not self._thread.stopping:
                 # False asks for checksums. Earlier releases would refuse a new argument, but ignore this value.
@@ -164,18 +158,6 @@ class Mingle(ConsumerStep[Consumer]):
             with self._connect(consumer) as connection:
                 send_command(connection, Broadcast("hello", {**hello, "revoked": unknown}), accept)
 
-    def _take_share(self, consumer: Consumer, rows: Any, nodes: int) -> None:
-        """Adopt a share of the concurrency that the nodes have proven, for the task names that have none here."""
-        policy = consumer.parts.services.scheduler.statistics.policy
-        if not policy.is_limiting:
-            return
-        policy.share_borrowed_proofs(nodes)
-        own = policy.proofs().keys() - self._proofs.keys()
-        for task, proof in parse_proofs(rows, time.time()).items():
-            if task in consumer.parts.app.tasks and task not in own:
-                self._proofs.setdefault(task, []).append(proof)
-                policy.restore_proof(task, share_of(self._proofs[task]))
-
     def _listen(self, consumer: Consumer, connection: Any, request: Broadcast) -> None:
         """Merge replies until all nodes have replied or the timeout expires."""
         own, others = consumer.node.hostname, self._others
@@ -209,8 +191,6 @@ class Mingle(ConsumerStep[Consumer]):
                         elif own_name_replies == 2:
                             logger.error("Another node took this node's name while it was disconnected: %r", own)
                         if name != own and isinstance(answer, dict):
-                            self._take_share(consumer, answer.get("proven"), nodes=len(answered | {name, own}))
-                            consumer.parts.services.adopt_verdicts(name, answer.get("verdicts"))
                             self._exchange(consumer, name, answer)
                             answered.add(name)
                             known.update(_strings(answer.get("nodes")))

@@ -69,8 +69,6 @@ class TaskServices:
     paused: Mapping[str, str] = field(default_factory=dict)
     set_aside_paused: Callable[[str, Delivery], bool] = lambda pattern, delivery: False
     fair: FairParking | None = None  # None if no tasks take turns
-    learned_verdicts: Callable[[], Mapping[str, object]] = dict  # see worker/isolation, like the next
-    adopt_verdicts: Callable[[str, object], None] = lambda node, rows: None
 
 
 class Intake:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import re
 import resource
@@ -26,19 +27,17 @@ from greenworker.green.patching import GREEN_POOLS, blocking_drivers
 from greenworker.green.stacks import IMPORTING
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
-from greenworker.isolation.placement.blocks import HEAVY, LONG_BLOCK, blocks_heavily
-from greenworker.isolation.placement.modes import has_own_isolation, isolation_modes
-from greenworker.isolation.placement.task_code import process_use
-from greenworker.isolation.placement.verdicts import Cause
-from greenworker.settings.baseline import baseline_of, has_fixed_concurrency, has_one_slot
-from greenworker.settings.ini import CONFIG_VARIABLE
-from greenworker.settings.named import AUTO, GREEN, PROCESS
+from greenworker.settings.baseline import baseline_of, has_default_concurrency, has_fixed_concurrency, may_run_green
+from greenworker.settings.ini import CONFIG_FLAGS, CONFIG_VARIABLE
 from greenworker.settings.printing import shown_values
 from greenworker.settings.secrets import MASK, has_password, mask_url
-from greenworker.settings.table import ROWS
+from greenworker.settings.table import ROW_BY_NAME, ROWS
 from greenworker.settings.worker import WorkerSettings
 
 MAX_TASKS = 500
+HEAVY = 0.01  # seconds for which an average run blocks the event loop
+LONG_BLOCK = 2.0  # seconds; one such block is enough
+MIN_RUNS = 10  # a new name counts as having run this often, because a first run also connects and fills caches
 TAKING_TURNS = 2  # runs at once: one has the lock, and the next gets ready
 SECRET_FLAG = re.compile(r"--[\w-]*(password|secret|token|api-key|dsn)")  # a project may add flags of its own
 
@@ -70,8 +69,6 @@ def _setup(node: Node) -> Setup:
     """Describe how the worker was started."""
     worker = node.settings.worker
     baseline = baseline_of(node.settings)
-    # With -c 1 or one task for each child, the project probably relies on having a process to itself.
-    needs_process = has_one_slot(node.settings) or worker.max_tasks_per_child == 1
     auto_maximum = WorkerSettings().concurrency
     is_below_auto = baseline.concurrency * (worker.processes or 1) < auto_maximum
     given = shown_values(node.settings, with_defaults=False)
@@ -84,15 +81,27 @@ def _setup(node: Node) -> Setup:
         name=node.settings.worker_name,
         baseline=baseline.concurrency,
         is_prefork=baseline.is_prefork,
-        is_fixed=has_fixed_concurrency(node.settings) and worker.autoscale is None and is_below_auto,
-        is_thread_safe=node.settings.task.begins_green,
-        may_grow=worker.pool in GREEN_POOLS and not needs_process,
+        is_fixed=has_fixed_concurrency(node.settings) and is_below_auto,
+        has_autoscale=worker.autoscale is not None,
+        is_upper_limit=node.settings.task.begins_green and not has_default_concurrency(node.settings),
+        children=worker.children,
+        recycles_children=bool(worker.max_tasks_per_child or worker.max_memory_per_child),
+        may_grow=may_run_green(node.settings),
         processes=worker.processes,
         cores=cpu_count(),
         has_limit_store=node.vitals.has_limit_store,
         prefork_children=baseline.processes,
         fitting_children=node.vitals.isolation.children().fitting,
     )
+
+
+def deployment_flags(arguments: Sequence[str]) -> list[str]:
+    """Return those of a worker's flags with which another command reaches it, without their secrets."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    for flags in ROW_BY_NAME["worker", "app"].flags, ROW_BY_NAME["broker", "url"].flags, CONFIG_FLAGS, ["--workdir"]:
+        parser.add_argument(*flags, dest=flags[0], action="append", default=[])
+    given = vars(parser.parse_known_args(arguments)[0])
+    return list(mask_arguments([word for flag, values in given.items() for value in values for word in (flag, value)]))
 
 
 def mask_arguments(arguments: Sequence[str]) -> Iterator[str]:
@@ -148,42 +157,33 @@ def _tasks(node: Node, names: Sequence[str]) -> dict[str, TaskFacts]:
     Each begins with what ``Isolation.tasks`` (``worker/isolation``) knows: where the name runs, and what its
     examination has found. This adds its settings, its runs, how it has blocked the event loop, and its limits.
     """
-    placed: Mapping[str, TaskFacts] = node.vitals.isolation.tasks()
-    modes = isolation_modes(node.app)
-    # Runs are watched for shared state only in a Celery project (which has a ``celery_pool``) that is not all green.
-    may_be_watched = node.settings.celery_pool is not None and set(modes.values()) != {GREEN}
     runs = node.dispatcher.started
+    busiest = sorted(names, key=lambda name: -runs.get(name, 0))[:MAX_TASKS]
+    placed: Mapping[str, TaskFacts] = node.vitals.isolation.tasks(busiest)
     runtimes = node.history.mean_runtimes()
     hub = node.loop_watch.snapshot()  # each task's longest block; "lag" is None if the pool has no event loop
     blocks = {block["task"]: block for block in hub["blocks"]}
     tasks = {}
-    for name in sorted(names, key=lambda name: -runs.get(name, 0))[:MAX_TASKS]:
+    for name in busiest:
         task = node.app.tasks[name]
         block = blocks.get(name, {})
         longest_block = block.get("seconds", 0.0)
-        facts = placed.get(name, TaskFacts())
         facts = replace(
-            facts,
-            isolation=modes[name],
-            watched_runs=(facts.watched_runs or 0) if may_be_watched else None,
-            has_own_isolation=has_own_isolation(node.app, name),
+            placed[name],
             acks_late=bool(task.acks_late),
             time_limit=task.time_limit,
-            is_async=task.is_coroutine,
             sections={
                 "task": find_pattern(node.settings.tasks, name),
                 "limit": find_pattern(node.settings.limits, name),
             },
-            uses=process_use(task) if facts.in_children else "",
             runs=runs.get(name, 0),
             runtime=runtimes.get(name),
             longest_block=None if hub["lag"] is None else longest_block,
             has_long_block=longest_block >= LONG_BLOCK,
-            blocked=node.loop_watch.blocks.totals.get(name, 0.0),
             blocks_at=block.get("place"),
         )
-        outlook = facts.outlook if facts.isolation == PROCESS else _green_outlook(facts)
-        tasks[name] = _with_limits(node, name, replace(facts, is_short=_is_short(facts), outlook=outlook))
+        blocks_heavily = _blocks_heavily(facts, node.loop_watch.blocks.totals.get(name, 0.0))
+        tasks[name] = _with_limits(node, name, replace(facts, is_short=_is_short(facts), blocks_heavily=blocks_heavily))
     return tasks
 
 
@@ -194,28 +194,21 @@ def _is_short(task: TaskFacts) -> bool | None:
     """
     if task.runtime is None:
         return None
-    if task.isolation == PROCESS and task.cpu_seconds is not None:
+    if task.typical_run is not None:
         # Unlike ``runtime``, this sum leaves out the time for which a child has waited for a core.
-        return task.cpu_seconds + (task.wait_seconds or 0.0) < HEAVY
+        return sum(task.typical_run) < HEAVY
     return task.runtime < HEAVY
 
 
-def _green_outlook(task: TaskFacts) -> str | None:
-    """Say whether a task blocks the event loop so much that ``isolation = auto`` would move it to children.
-
-    Return the cause BLOCKS if so, and otherwise MAY_GAIN. Return None if the pool has no event loop, or if the task has
-    ``isolation = auto`` and is not async, because the worker then makes that decision itself.
-    """
-    is_judged_by_auto = task.isolation == AUTO and not task.is_async
-    if is_judged_by_auto or task.longest_block is None:
-        return None
+def _blocks_heavily(task: TaskFacts, blocked: float) -> bool:
+    """Return whether a task belongs in children, given the seconds for which all its runs have ``blocked`` the loop."""
+    if not task.longest_block:
+        return False
     may_recur = IMPORTING not in (task.blocks_at or "")  # a block during an import happens only once
     if may_recur and task.has_long_block:
-        return Cause.BLOCKS.value
+        return True
     # The longest block is left out, because that run may only have loaded a library.
-    if blocks_heavily(task.blocked - task.longest_block, task.runs):
-        return Cause.BLOCKS.value
-    return Cause.MAY_GAIN.value
+    return blocked - task.longest_block >= HEAVY * max(task.runs, MIN_RUNS)
 
 
 def _with_limits(node: Node, name: str, facts: TaskFacts) -> TaskFacts:

@@ -1,4 +1,4 @@
-"""Finds the task names whose backlog this worker holds back out of caution, and logs each of them once.
+"""Finds the task names that mostly wait and that a default holds back, and logs each of them once.
 
 Rule: this costs a task nothing. It samples what the scheduler knows anyway. ``diagnosis/holds`` has the wording.
 """
@@ -7,46 +7,44 @@ from __future__ import annotations
 
 import logging
 import math
+import shlex
+import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 
 from greenworker.base.clock import Timer
-from greenworker.base.resources import default_memory_budget
+from greenworker.control.checkup import deployment_flags
 from greenworker.control.node import IsolationView, Node
+from greenworker.diagnosis.costs import runs_at_once, summarize_costs
 from greenworker.diagnosis.facts import TaskFacts
-from greenworker.diagnosis.holds import describe_hold
+from greenworker.diagnosis.holds import DOCTOR, IN_CHILDREN, ONE_AT_A_TIME, SLOTS, describe_hold
 from greenworker.diagnosis.vitals import Hold
-from greenworker.execution.request import Stage
-from greenworker.isolation.placement.verdicts import Cause
+from greenworker.scheduling import waits
 from greenworker.scheduling.stats import TaskStats
-from greenworker.scheduling.waits import CHILD, CONNECTION, EXPECTED_MEMORY, LIMIT, LOCK, MEMORY, SLOT, Wait
-from greenworker.settings.baseline import baseline_of, has_fixed_concurrency
+from greenworker.settings.baseline import has_default_concurrency, may_run_green
 
 logger = logging.getLogger(__name__)
 
 # In seconds
-SAMPLE_INTERVAL = 1.5
-REPORT_AFTER = 2.5  # for which a name must have waited. It is short because the dashboard asks only every ten seconds
-LOG_AFTER = 8.0  # the same for the log. By then, the holds of quick tasks have ended by themselves
-COUNT_INTERVAL = 10.0
+SAMPLE_INTERVAL = 1.0
+REPORT_AFTER = 20.0  # for which a name must have been held
+MAX_GAP = 3.5  # A busy worker has a free slot now and then, which does not end a hold.
+REVIEW_INTERVAL = 5.0
 
+MIN_GAIN = 2  # times
 MAX_HOLDS = 20  # in a report
-CAUTIOUS_WAITS = (CHILD, CONNECTION, EXPECTED_MEMORY, LIMIT, LOCK, MEMORY, SLOT)
-# What has set a name's concurrency limit, as ``ConcurrencyPolicy.explain`` says it
-FIXED_LIMITS = ("mail", "ssh", "lock")
-GROWING_LIMITS = ("backlog", "unrelated_failures")  # it rises with each run that succeeds
-AT_MAXIMUM = "maximum"  # it has reached the worker's number of slots
-SKIPPED_BY_FLAG = (Cause.NEW, Cause.CHANGED, Cause.INCONCLUSIVE)  # --thread-safe makes such a name green
 
 
-class Count(NamedTuple):
-    """The tasks of a name that run and wait in this worker, and those of any name that wait in its queue."""
+@dataclass(slots=True)
+class HeldName:
+    """When a name was first and last seen waiting (monotonic), what for, and the most of it that ran meanwhile."""
 
-    running: int
-    waiting: int
-    queued: int
+    since: float
+    seen_at: float
+    wait: waits.Wait
+    running: int = 1
 
 
 class Holds:
@@ -59,156 +57,100 @@ class Holds:
         self._timer = timer
         self._isolation = isolation
         self._count = count
-        # For each task name: what it waited for in the latest sample, and since when it has waited in every sample
-        self._waits: dict[TaskStats, tuple[Wait, float]] = {}
-        self._counts: dict[str, Count] = {}  # by task name; the counting thread replaces it
-        self._counted_at = -math.inf
-        self._is_counting = False
-        self._logged: set[tuple[str, str]] = set()  # task names and causes
+        self._held: dict[TaskStats, HeldName] = {}
+        self._holds: list[Hold] = []  # the reviewing thread replaces it
+        self._reviewed_at = -math.inf
+        self._is_reviewing = False
+        self._logged: set[str] = set()
         timer.call_later(SAMPLE_INTERVAL, self._sample)
 
+    def report(self) -> list[Hold]:
+        """Return the present holds."""
+        return self._holds[:MAX_HOLDS]
+
     def _sample(self) -> None:
-        """Note what each task name waits for. If any is held, have the backlogs counted, and log the new holds."""
         self._timer.call_later(SAMPLE_INTERVAL, self._sample)
         now = time.monotonic()
-        waits = {}
+        self._held = {stats: held for stats, held in self._held.items() if now < held.seen_at + MAX_GAP}
         for stats in list(self._node.scheduler.statistics.by_name.values()):
-            wait = self._wait_of(stats, now)
-            if wait is not None and wait in CAUTIOUS_WAITS:
-                _, since = self._waits.get(stats, (wait, now))
-                waits[stats] = wait, since
-        self._waits = waits
-        held = [stats for stats, _, _ in self._find(REPORT_AFTER)]
-        if not held:
-            self._counts = {}
-            return
-        is_due = now >= self._counted_at + COUNT_INTERVAL or not self._counts
-        if is_due and not self._is_counting:
-            self._is_counting = True
-            self._counted_at = now
-            threading.Thread(target=self._count_backlogs, args=(held,), name="holds", daemon=True).start()
-        self._log_new()
-
-    def _wait_of(self, stats: TaskStats, now: float) -> Wait | None:
-        """Return what a name's tasks wait for. With a full prefetch, they may all be waiting on the broker."""
-        if stats.waiting:
-            return stats.held_by(now)
-        may_wait_on_broker = self._node.scheduler.statistics.is_prefetch_full and stats.task.running
-        if may_wait_on_broker and stats.task.is_at_limit(now):
-            return LIMIT
-        return None
-
-    def _count_backlogs(self, held: Sequence[TaskStats]) -> None:
-        """Count the tasks on the broker and in the worker at one moment, because messages move between the two."""
-        try:
-            depths = self._count(sorted({stats.queue for stats in held}))
-            self._counts = {
-                stats.task.name: Count(stats.task.running, stats.waiting, depths.get(stats.queue, 0)) for stats in held
-            }
-        finally:
-            self._is_counting = False
-
-    def _log_new(self) -> None:
-        for hold in self.report(LOG_AFTER):
-            if (hold.task, hold.cause) not in self._logged:
-                self._logged.add((hold.task, hold.cause))
-                finding = describe_hold([hold])
-                logger.warning("%s. Fix: %s", finding.text, finding.fix)
-
-    def report(self, seconds: float = REPORT_AFTER) -> list[Hold]:
-        """Return the holds that have lasted so long, each with the settings on which its advice depends."""
-        counts = self._counts
-        holds = []
-        for stats, cause, facts in self._find(seconds):
-            count = counts.get(stats.task.name)
-            if count is not None and count.waiting + count.queued:
-                holds.append(self._describe(stats, cause, facts, count))
-        holds.sort(key=lambda hold: hold.waiting, reverse=True)
-        return holds[:MAX_HOLDS]
-
-    def _find(self, seconds: float) -> Iterator[tuple[TaskStats, str, TaskFacts]]:
-        """Yield each name that has been held for ``seconds``, with the cause of the hold and the name's facts."""
-        now = time.monotonic()
-        lasting = {stats: wait for stats, (wait, since) in self._waits.items() if now >= since + seconds}
+            if (wait := self._wait_of(stats, now)) is not None:
+                held = self._held.setdefault(stats, HeldName(now, now, wait))
+                held.seen_at = now
+                held.wait = wait
+                held.running = max(held.running, stats.task.running)
+        lasting = {stats: held for stats, held in self._held.items() if now >= held.since + REPORT_AFTER}
         if not lasting:
-            return
-        tasks = self._isolation.tasks()
-        for stats, wait in lasting.items():
-            facts = tasks.get(stats.task.name, TaskFacts())
-            if cause := self._cause(stats, wait, facts):
-                yield stats, cause, facts
+            self._holds = []
+        elif not self._is_reviewing and now >= self._reviewed_at + REVIEW_INTERVAL:
+            self._is_reviewing = True
+            self._reviewed_at = now
+            threading.Thread(target=self._review, args=(lasting,), name="holds", daemon=True).start()
 
-    def _cause(self, stats: TaskStats, wait: Wait, facts: TaskFacts) -> str | None:
-        """Return why the worker's caution holds a name, as a key of ADVISERS in ``diagnosis/holds``.
+    def _wait_of(self, stats: TaskStats, now: float) -> waits.Wait | None:
+        """Return what a name's tasks wait for, if a default may be the cause. They may all be on the broker."""
+        if stats.waiting:
+            wait = stats.held_by(now)
+            return wait if wait in (waits.CHILD, waits.SLOT, waits.ONE_AT_A_TIME) else None
+        pool = self._node.pool
+        return waits.SLOT if stats.task.running and pool.busy >= pool.size else None
 
-        Return None if its tasks wait for another reason: a setting, a service's limit or the CPU.
-        """
-        if wait is CONNECTION:
-            return "connections"
-        limit_cause = None
-        if stats.task.limit is not None:
-            _, limit_cause, _ = self._node.scheduler.statistics.policy.explain(stats.task, time.monotonic())
-        if limit_cause in FIXED_LIMITS:
-            return limit_cause
-        if wait in (MEMORY, EXPECTED_MEMORY):
-            return "memory"
-        if wait is SLOT and has_fixed_concurrency(self._node.settings):  # The user has chosen that number.
-            return None
-        is_worker_full = wait in (CHILD, SLOT) or limit_cause == AT_MAXIMUM
-        is_limit_growing = not is_worker_full and limit_cause in GROWING_LIMITS
-        if facts.in_children and (is_worker_full or is_limit_growing):
-            return self._cause_in_children(stats.task.name, facts, is_limit_growing=is_limit_growing)
-        return "growth" if is_limit_growing else None
+    def _review(self, lasting: Mapping[TaskStats, HeldName]) -> None:
+        """Find the holds among these names, and log the new ones. This may wait for the broker."""
+        try:
+            self._holds = self._find(lasting)
+        finally:
+            self._is_reviewing = False
+        for hold in self._holds:
+            if hold.task not in self._logged:
+                self._logged.add(hold.task)
+                finding = describe_hold(hold)
+                command = shlex.join([*DOCTOR.split(), *deployment_flags(sys.argv[1:])])
+                fix = finding.fix.replace(DOCTOR, command).replace("\n", " ")
+                logger.warning("Task %s. Fix: %s", finding.text, fix)
 
-    def _cause_in_children(self, name: str, facts: TaskFacts, *, is_limit_growing: bool) -> str | None:
-        """Like ``_cause``, for a name that runs in children, and waits for one or for its limit to grow."""
-        if self._computes(name, facts):
-            return None
-        if facts.cause in SKIPPED_BY_FLAG:
-            return "examination"
-        children = self._isolation.children()
-        fills_memory_budget = children.fitting is not None and children.busy >= children.fitting
-        if fills_memory_budget:
-            return "memory"
-        has_isolation_process = facts.cause == Cause.SETTING
-        if has_isolation_process and is_limit_growing:
-            return "growth"
+    def _find(self, lasting: Mapping[TaskStats, HeldName]) -> list[Hold]:
+        facts = self._isolation.tasks([stats.task.name for stats in lasting])
+        defaults = {stats: self._default(held.wait, facts[stats.task.name]) for stats, held in lasting.items()}
+        queues = sorted({stats.queue for stats, default in defaults.items() if default})
+        if not queues:
+            return []
+        depths = self._count(queues)
+        costs = {each.name: each for each in summarize_costs([self._node.costs.totals()])}
         settings = self._node.settings
-        has_chosen_number = has_fixed_concurrency(settings) or settings.worker.children is not None
-        return None if has_isolation_process and has_chosen_number else "children"
+        holds = []
+        for stats, default in defaults.items():
+            name = stats.task.name
+            running = lasting[stats].running
+            backlog = stats.waiting + depths.get(stats.queue, 0)
+            if not (default and backlog and name in costs):
+                continue
+            per_core = runs_at_once(costs[name], facts[name].typical_run) or 0
+            if per_core >= MIN_GAIN * running:
+                hold = Hold(
+                    task=name,
+                    default=default,
+                    running=running,
+                    backlog=backlog,
+                    queue=stats.queue,
+                    per_core=per_core,
+                    processes=settings.worker.processes or 1,
+                    worker=settings.worker_name,
+                    has_limit_store=self._node.vitals.has_limit_store,
+                )
+                holds.append(hold)
+        return holds
 
-    def _computes(self, name: str, facts: TaskFacts) -> bool:
-        """Return whether more runs at once would only share the same cores."""
-        if facts.cpu_seconds is not None:
-            return facts.computes
-        # No run has ended yet, so look at what most of the running ones are doing.
-        running = [each.child for each in self._node.ledger.at(Stage.RUNNING) if each.name == name]
-        computing = sum(child.is_computing() for child in running if child is not None)
-        return 2 * computing > len(running)
-
-    def _describe(self, stats: TaskStats, cause: str, facts: TaskFacts, count: Count) -> Hold:
+    def _default(self, wait: waits.Wait, facts: TaskFacts) -> str | None:
+        """Return the default that holds a name, as a key of REASONS, or None if a setting or the task itself does."""
         settings = self._node.settings
-        worker = settings.worker
-        processes = worker.processes or 1
-        server = stats.task.fixed_service
-        return Hold(
-            cause=cause,
-            running=count.running,
-            waiting=count.waiting,
-            queued=count.queued,
-            reason=facts.place_reason,
-            shares_state=facts.cause == Cause.SHARES,
-            examined_runs=facts.examined_runs,
-            task=stats.task.name,
-            queue=stats.queue,
-            has_limit_store=self._node.vitals.has_limit_store,
-            host=None if server is None else server.host,
-            worker=settings.worker_name,
-            processes=processes,
-            baseline=baseline_of(settings).concurrency * processes,
-            is_fixed=has_fixed_concurrency(settings),
-            has_minimum=worker.min_concurrency is not None,
-            has_children_limit=worker.children is not None,
-            database_connections=worker.database_connections,
-            memory_budget=worker.memory_budget or default_memory_budget(),
-        )
+        if wait is waits.ONE_AT_A_TIME:
+            return ONE_AT_A_TIME
+        if facts.computes:
+            return None
+        is_unfit = facts.shares or facts.obstacles or facts.watched_runs is None
+        if facts.is_in_children_by_default and may_run_green(settings) and not is_unfit:
+            return IN_CHILDREN
+        has_default_number = has_default_concurrency(settings) and settings.worker.pool != "solo"
+        if facts.in_children and settings.worker.children is not None:
+            return None
+        return SLOTS if has_default_number else None

@@ -585,10 +585,6 @@ def hello(
         extra["checksum"] = node.revocations.checksum()
     else:
         extra["revoked"] = node.revocations.listing()
-    if brief and (proofs := node.scheduler.statistics.policy.proofs()):
-        extra["proven"] = {name: proof._asdict() for name, proof in proofs.items()}
-    if brief and (verdicts := node.learned_verdicts()):
-        extra["verdicts"] = verdicts
     if brief and node.revocations.is_syncing:
         extra["syncing"] = True
     if node.replaced:

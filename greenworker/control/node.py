@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, NamedTuple, Protocol
 
@@ -19,6 +19,7 @@ from greenworker.execution.ledger import Ledger
 from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
+from greenworker.isolation.modes import Modes
 from greenworker.middleware.costs import TaskCosts
 from greenworker.middleware.history import TaskHistory
 from greenworker.middleware.task_keys import KeyCounts
@@ -102,10 +103,12 @@ class Children(NamedTuple):
 class IsolationView(Protocol):
     """Where tasks run (see worker/isolation)."""
 
+    modes: Modes
+
     def children(self) -> Children: ...
 
-    def tasks(self) -> dict[str, TaskFacts]:
-        """Return the task names of which something is known: where each runs, and what has been found in it."""
+    def tasks(self, names: Sequence[str]) -> dict[str, TaskFacts]:
+        """Return where these task names run, and what has been found in them."""
 
     def shared_state(self) -> list[StateFinding]: ...
 
@@ -123,7 +126,6 @@ class Node(Protocol):
     key_counts: KeyCounts
     dispatcher: Dispatcher
     scheduler: Scheduler
-    learned_verdicts: Callable[[], Mapping[str, object]]
     pool: Pool
     pool_size: PoolSize
     revocations: Revocations

@@ -31,7 +31,7 @@ from greenworker.diagnosis.stuck import STUCK_AFTER
 from greenworker.diagnosis.vitals import Run
 from greenworker.errors import GreenworkerError
 from greenworker.execution.request import Request, Stage
-from greenworker.green.block_timer import cpu_wait
+from greenworker.green.cpu_wait import cpu_wait
 from greenworker.green.stacks import Location
 from greenworker.protocol.results import SUCCESS
 from greenworker.watchdog.loop_monitor import locations
@@ -193,7 +193,7 @@ class Vitals:
         return largest
 
     def _in_children(self) -> set[str]:
-        return {name for name, task in self.isolation.tasks().items() if task.in_children}
+        return {name for name in self.isolation.modes.by_name if name in self.isolation.modes}
 
     def report(self) -> dict[str, Any]:
         """Return the vitals as JSON-compatible data, which ``diagnosis/vitals`` describes as NodeVitals."""
@@ -222,7 +222,7 @@ class Vitals:
             "holds": [asdict(hold) for hold in self._holds.report()],
             "swallowed": self._swallowed(now),
             "outages": self._outages(now),
-            "failing_hosts": node.scheduler.statistics.policy.failing_hosts(now),
+            "failing_hosts": self._failing_hosts(now),
             "has_limit_store": self.has_limit_store,
         }
 
@@ -235,16 +235,24 @@ class Vitals:
 
     def _swallowed(self, now: float) -> dict[str, dict[str, Any]]:
         statistics = self._node.scheduler.statistics
-        swallowed: dict[str, dict[str, Any]] = statistics.policy.swallowed(now)
+        with statistics.lock:
+            swallowed: dict[str, dict[str, Any]] = statistics.policy.swallowed(now)
         for row in swallowed.values():
             row["bursts"] = max(statistics.by_name[task].tally.bursts.total for task in row["runs"])
         return swallowed
 
     def _outages(self, now: float) -> dict[str, dict[str, Any]]:
-        outages = self._node.scheduler.statistics.policy.outages(now)
+        statistics = self._node.scheduler.statistics
+        with statistics.lock:
+            outages = statistics.policy.outages(now)
         for row in outages.values():
             row["keys"] = {task: self._node.key_counts.notation(task) for task in row["tasks"]}
         return outages
+
+    def _failing_hosts(self, now: float) -> dict[str, Any]:
+        statistics = self._node.scheduler.statistics
+        with statistics.lock:
+            return statistics.policy.failing_hosts(now)
 
     def _queues(self) -> list[str]:
         queues = self._node.consumer.queues

@@ -92,12 +92,17 @@ def explain(task: CostSummary, green_tasks: Sequence[CostSummary]) -> str | None
 
 
 def runs_per_core(task: CostSummary, typical_run: Sequence[float] | None) -> int | None:
-    """Return how many runs at once would fill a core, or None unless the name is busy and mostly waits.
+    """Like ``runs_at_once``, but return None unless the name is busy."""
+    return runs_at_once(task, typical_run) if task.runs >= BUSY_RUNS else None
 
-    ``typical_run`` is the CPU time and the wait of a warm run in a child. Its CPU time is too high after a deploy, when
-    all runs in children are examined. The mean of all runs is too high if it includes imports. So the lower one counts.
+
+def runs_at_once(task: CostSummary, typical_run: Sequence[float] | None) -> int | None:
+    """Return how many runs at once would fill a core, or None unless the name mostly waits.
+
+    ``typical_run`` is the CPU time and the wait of a warm run in a child. Its CPU time is too high while most runs are
+    examined. The mean of all runs is too high if it includes imports. So the lower one counts.
     """
-    if task.runs < BUSY_RUNS or task.seconds < task.runs * MIN_RUN_TIME:
+    if not task.runs or task.seconds < task.runs * MIN_RUN_TIME:
         return None
     mean_cpu = task.part("cpu") / task.runs
     cpu, waited = typical_run or (mean_cpu, task.unhindered_seconds / task.runs - mean_cpu)

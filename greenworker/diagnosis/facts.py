@@ -52,48 +52,37 @@ class TaskFacts:
     """A task name on one node."""
 
     # Its settings. ``sections`` has the patterns of the [task] and the [limit] section that apply to it.
-    isolation: str = ""
+    isolation: str = ""  # green or process
     has_own_isolation: bool = False
     acks_late: bool = False
     time_limit: float | None = None
-    is_async: bool = False
     max_running: MaxRunning | None = None
     sections: Mapping[str, str | None] = field(default_factory=dict)
 
-    # Where it runs, and why: see Verdict
+    # Where it runs
     in_children: bool = False
-    place: str | None = None
-    cause: str | None = None
-    place_reason: str | None = None
-    reason: str | None = None  # the same, but only while it is in children
-    retry_at: float | None = None
-    outlook: str | None = None  # the cause that ``auto`` would give a name that it may not move; since 0.10.0
-    uses: str = ""  # a way of starting processes that its code names
-    uses_gevent: bool = False
+    is_in_children_by_default: bool = False  # no setting asks for that
     refreshes: str | None = None  # a sentence on the global that it refreshes for other tasks
-    hangs_at: str | None = None
 
     # Its examination. ``shares`` has each expression that its runs share, such as "client.api_key", and whether that
     # finding is *firm*: the change cannot be meant for other tasks, so this task may move to another process.
-    watched_runs: int | None = None  # None unless it is a Celery project with tasks that are not green
-    examined_runs: int = 0  # in the present examination
+    watched_runs: int | None = None  # None if nothing watches its runs
+    is_examined: bool = False  # in a child, with enough successful runs
     shares: Mapping[str, bool] = field(default_factory=dict)
+    obstacles: Sequence[str] = ()  # the other reasons against green threads: see ``isolation/advice/obstacles``
 
     # Its runs
     runs: int = 0
     runtime: float | None = None  # the mean of those that have succeeded
     is_short: bool | None = None  # too short to block heavily, whatever it does
     tally: Tally | None = None
-    child_runs: int | None = None
-    cpu_seconds: float | None = None  # of an average run in a child
-    wait_seconds: float | None = None  # of an average run in a child
     typical_run: Sequence[float] | None = None  # [CPU seconds, seconds of waiting] of a warm run in a child
-    computes: bool = False  # too much to gain from more runs at once
+    computes: bool | None = None  # too much to gain from green threads; None until its runs in children show that
 
     # How it has blocked the event loop
     longest_block: float | None = None  # None if the pool has no event loop
     has_long_block: bool = False
-    blocked: float = 0.0  # in total
+    blocks_heavily: bool = False  # so that it belongs in children
     blocks_at: str | None = None
 
     # What has limited it
@@ -117,8 +106,11 @@ class Setup:
     processes: int | None = None
     cores: int = 1
     is_prefork: bool = False
-    is_fixed: bool = False  # its concurrency is a number, and a lower one than ``auto`` could reach
-    is_thread_safe: bool = False
+    is_fixed: bool = False  # its concurrency is a number or a range, and lower than ``auto`` could reach
+    has_autoscale: bool = False
+    is_upper_limit: bool = False  # that number comes with --thread-safe, and so is what its services take
+    children: int | None = None  # [worker] children
+    recycles_children: bool = False  # by max_tasks_per_child or max_memory_per_child
     may_grow: bool = False  # its flags do not ask for what green threads cannot give
     has_limit_store: bool = True
     prefork_children: int = 0

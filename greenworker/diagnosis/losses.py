@@ -26,13 +26,9 @@ from greenworker.diagnosis.model import (
     section_for,
 )
 from greenworker.diagnosis.refusals import MIN_FAILURES, check_refusals
-from greenworker.isolation.placement.verdicts import Cause
 
 NOTABLE_SHARE = 0.01  # of a name's runs; fewer bad ones appear only in the doctor's table
 MORE_OFTEN = 2  # times
-# Two conditions are compared only if the worse one has had this many bad runs, and the better one has had enough runs
-# that it would also have had this many if it failed at the same rate.
-MIN_EXPECTED = 2
 ONE_LOCK = "If each customer has a lock of its own, write max_running = 1 per argument NAME, which names the customer"
 RETRY_AT_LOCK = "if the task does not retry such runs, add retries or give the lock a longer timeout"
 LOCK_ERROR = re.compile(r"Lock(?![a-z])")  # as in LockError and LockTimeout, but not in AccountLocked
@@ -40,8 +36,6 @@ CONDITIONS = {
     "all": "since the start",
     "above": "at raised concurrency",
     "within": "at the baseline concurrency",
-    "green": "in green threads",
-    "children": "in children",
 }
 
 
@@ -59,7 +53,6 @@ class Losses:
         self.bursts: Counter[str] = Counter()  # on the node with the most, because one outage hits them all
         for tally in tallies:
             self.bursts |= Counter(tally.bad if tally.bursts is None else tally.bursts)
-        self.refused = sum(tally.refused for tally in tallies)
         self.caught = sum(tally.caught for tally in tallies)
         self.for_customer = sum(tally.for_customer for tally in tallies)
         self.sign = next((tally.sign for tally in tallies if tally.sign), "")
@@ -68,8 +61,8 @@ class Losses:
         self.has_met_limit_everywhere = bool(tasks) and all(task.met_limit for task in tasks)
         self.locks = {lock for task in tasks for lock in task.locks}
         self.is_mostly_locked = any(task.is_mostly_locked for task in tasks)
+        self.is_green = not all(task.in_children for task in tasks)
         self.skips_at_lock = any(task.skips_at_lock for task in tasks)
-        self.needs_process = any(task.cause == Cause.NEEDS_PROCESS for task in tasks)
 
     @property
     def met_limit(self) -> int:
@@ -83,11 +76,6 @@ class Losses:
     def is_worse(self, condition: str, other: str) -> bool:
         return self.share(condition) > MORE_OFTEN * self.share(other)
 
-    def is_clearly_worse(self, condition: str, other: str) -> bool:
-        """Like ``is_worse``, but the other side has had enough runs to show that it does better."""
-        expected = self.share(condition) * self.runs[other]
-        return self.is_worse(condition, other) and min(expected, self.bad[condition]) >= MIN_EXPECTED
-
     @property
     def fails_under_load(self) -> bool:
         """Whether more runs go wrong above the baseline, by more than chance explains.
@@ -100,10 +88,6 @@ class Losses:
     @property
     def has_failed_repeatedly(self) -> bool:
         return self.bursts["all"] >= MIN_BURSTS
-
-    @property
-    def is_mostly_refused(self) -> bool:
-        return 2 * self.refused > self.errors.total()
 
     @property
     def gives_up_at_lock(self) -> bool:
@@ -137,11 +121,8 @@ def check_losses(found: Deployment) -> Iterator[Finding]:
     for task in _all_losses(found):
         in_children = {section_for("task", task.name): {"isolation": "process"}}
         has_other_cure = section_for("limit", task.name) in limited or (task.lock and task.gives_up_at_lock)
-        if task.needs_process and task.bad["green"]:
-            text = f"{task.describe('green', 'children')}. It now stays in child processes"
-            yield _with_sections(text, "to keep it there for good, set", in_children)
-        elif task.sign:
-            text = f'{task.describe("green")}. "{task.sign}" is a sign that its runs share a client'
+        if task.sign and task.is_green:
+            text = f'{task.describe("all")}. "{task.sign}" is a sign that its runs share a client'
             yield _with_sections(text, "give each run its own client, or set", in_children)
         elif not has_other_cure:
             yield from _compare(task)
@@ -171,25 +152,10 @@ def _compare(task: Losses) -> list[Finding]:
     if is_notable and task.met_limit and task.has_failed_repeatedly:
         advice = "set the limit that the worker has found, to stay below it"
         return [_with_sections(task.describe("all"), advice, _limit(task, task.met_limit))]
-    findings = list(_compare_places(task))
     if task.fails_under_load and not task.lock:
         advice = f"{RETRY_AT_LOCK}. Or run fewer at once" if task.gives_up_at_lock else "run fewer at once"
-        findings.insert(0, _with_sections(task.describe("above", "within"), advice, _limit(task, task.baseline)))
-    if is_notable and not findings:
-        findings.append(_without_evidence(task))
-    return findings
-
-
-def _compare_places(task: Losses) -> Iterator[Finding]:
-    if task.is_mostly_refused or task.gives_up_at_lock:  # neither a service nor a lock cares where a task runs
-        return
-    if task.is_clearly_worse("green", "children"):
-        section = section_for("task", task.name)
-        fix = f"unless an outage or the load explains that, set isolation = process in [{section}]"
-        yield Finding(WARNING, "losses", task.describe("green", "children"), fix)
-    if task.is_clearly_worse("children", "green"):
-        fix = "unless an outage explains that, look for a cache or connection that only the worker's own process has"
-        yield Finding(WARNING, "losses", task.describe("children", "green"), fix)
+        return [_with_sections(task.describe("above", "within"), advice, _limit(task, task.baseline))]
+    return [_without_evidence(task)] if is_notable else []
 
 
 def _without_evidence(task: Losses) -> Finding:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import field
 
 from greenworker.base.records import record
-from greenworker.diagnosis.model import PROBLEM, RECENT, WARNING, Finding, span
+from greenworker.diagnosis.model import PROBLEM, RECENT, WARNING, Finding, section_for, span
 
 MAX_PENDING_RESULTS = 100
 
@@ -84,5 +84,5 @@ def _blocked(process: ProcessStatus) -> Finding:
         text += f", and {process.running - 1:,} other task(s) in it must wait"
     if not blocker.id:
         return Finding(PROBLEM, "processes", text, "", "blocked", process.name)
-    fix = "give it isolation = process"
+    fix = f"give it isolation = process, in [{section_for('task', blocker.name)}]"
     return Finding(PROBLEM, "processes", text, fix, "blocked", process.name, ("stack", blocker.id))

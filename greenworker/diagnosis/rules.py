@@ -72,7 +72,7 @@ RULES = (
     # What is happening now
     Rule(stuck.check_cpu),
     Rule(stuck.check_stuck, has_vitals, "stuck", "No hanging tasks keep others from starting"),
-    Rule(holds.check_holds, has_vitals, "held", "No worker holds back a backlog out of caution"),
+    Rule(holds.check_holds, has_vitals, "held", "No default holds back a backlog of tasks that mostly wait"),
     Rule(queues.check_consumers, for_doctor),
     Rule(queues.check_each_consumer, for_dashboard),
     Rule(queues.check_queues),
@@ -95,13 +95,8 @@ RULES = (
     Rule(workers.check_drivers, has_facts, "drivers", "No driver that is known to block is loaded"),
     Rule(workers.check_integrations, has_facts, "integrations", "No worker reports an active integration"),
     Rule(workers.check_acks, has_facts, "acks", "All tasks are acknowledged after they have run"),
-    Rule(workers.check_blocking, has_facts, "blocking", "No task with isolation = green has blocked the others"),
-    Rule(
-        workers.check_isolation,
-        has_facts,
-        "isolation",
-        "No task with isolation = auto has proved unsuitable for green threads",
-    ),
+    Rule(workers.check_blocking, has_facts, "blocking", "No green task has blocked the others"),
+    Rule(workers.check_isolation, has_facts),
     Rule(
         workers.check_time_limits,
         has_rabbitmq,

@@ -52,27 +52,17 @@ class TaskVitals:
 
 @record
 class Hold:
-    """A backlog that a node holds back out of caution, and the settings on which the advice depends."""
+    """A backlog of tasks that mostly wait, and that only a default keeps from running more at once."""
 
     task: str = ""
-    cause: str = ""  # a key of holds.ADVISERS
+    default: str = ""  # a key of holds.REASONS
     running: int = 0
-    waiting: int = 0  # in the worker
+    backlog: int = 0  # in the worker, and on the broker with any task name
     queue: str = ""
-    queued: int = 0  # on the broker, with any task name
-    reason: str | None = None  # why the task runs in children
-    shares_state: bool = False
-    examined_runs: int = 0
-    host: str | None = None  # its mail or SSH server
-    worker: str = ""  # the name of the section [worker NAME]
+    per_core: int = 0  # the runs at once that would fill a core
     processes: int = 1
-    baseline: int = 0
-    is_fixed: bool = False  # a number of slots or a range for autoscaling is set
-    has_minimum: bool = False  # [worker] min_concurrency is set
-    has_children_limit: bool = False  # [worker] children is set
+    worker: str = ""  # the name of the section [worker NAME]
     has_limit_store: bool = True
-    database_connections: int = 0
-    memory_budget: int = 0
 
 
 @record
@@ -104,6 +94,7 @@ class StateFinding:
     fix: str = ""
     is_firm: bool = False
     needs_restart: bool = False
+    is_green: bool = False
     is_isolated: bool = False
 
 

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import shlex
-from collections import defaultdict
 from collections.abc import Iterator
 
 from greenworker.base.units import MINUTE, format_duration
 from greenworker.catalog.integrations import INTEGRATIONS
 from greenworker.diagnosis.model import (
-    MAX_NAMES,
     OK,
     PROBLEM,
     UNKNOWN,
@@ -17,12 +15,12 @@ from greenworker.diagnosis.model import (
     Deployment,
     Finding,
     listing,
-    section_for,
     without_passwords,
 )
-from greenworker.diagnosis.tasks import BLOCKS, TaskSummary, has_moved, summarize_tasks
+from greenworker.diagnosis.tasks import BLOCKS, TaskSummary, summarize_tasks
 from greenworker.green.stacks import IMPORT_ADVICE, IMPORTING
-from greenworker.settings.named import AUTO, GREEN
+from greenworker.isolation.modes import ini_lines
+from greenworker.settings.named import PROCESS
 
 CONSUMER_TIMEOUT = 30 * MINUTE  # RabbitMQ's default; it does not tell clients its own
 MAX_CONNECTIONS = 100  # PostgreSQL's default; MySQL's is 151
@@ -43,14 +41,17 @@ EXHAUSTED = {
 def check_shared_state(found: Deployment) -> Iterator[Finding]:
     """Report the lines at which tasks change state that they would share in green threads."""
     reports = [report for node in found.vitals.values() for report in node.shared_state]
-    # Sort the reports of each task from mild to grave: not isolated is graver, then firm, then needing a restart.
-    reports.sort(key=lambda each: (each.task, not each.is_isolated, each.is_firm, each.needs_restart))
+    # Sort each task's reports from mild to grave: green is gravest, then not isolated, firm, and needing a restart.
+    reports.sort(key=lambda each: (each.task, each.is_green, not each.is_isolated, each.is_firm, each.needs_restart))
     gravest = {(each.task, each.expression): each for each in reports}  # the last one wins
     for each in gravest.values():
         if each.is_isolated:
             yield Finding(OK, "shared state", f"{each.text}, but it has isolation = process")
-        else:
-            yield Finding(WARNING, "shared state", each.text, each.fix, "shared_state", each.task)
+        elif each.is_green:
+            fix = f"{each.fix}. To run it in child processes, set:\n{ini_lines(each.task, PROCESS)}"
+            yield Finding(WARNING, "shared state", each.text, fix, "shared_state", each.task)
+        else:  # it does no harm in a child, so the dashboard and the alerts leave it out
+            yield Finding(WARNING, "shared state", f"{each.text}, so keep it in child processes", each.fix)
 
 
 def check_task_controls(found: Deployment) -> Iterator[Finding]:
@@ -131,7 +132,7 @@ def check_blocking(found: Deployment) -> Iterator[Finding]:
     for task in summarize_tasks(found):
         facts = task.facts
         block = f"{facts.longest_block or 0:.1f}s, at {facts.blocks_at}"
-        if task.behavior == BLOCKS and facts.isolation == GREEN:
+        if task.behavior == BLOCKS:
             yield Finding(WARNING, "blocking", f"{task.name} kept other tasks from running for {block}", _unblock(task))
         elif facts.has_long_block and IMPORTING in (facts.blocks_at or ""):
             yield Finding(WARNING, "blocking", f"{task.name} blocked once for {block}", IMPORT_ADVICE)
@@ -140,16 +141,16 @@ def check_blocking(found: Deployment) -> Iterator[Finding]:
 def _unblock(task: TaskSummary) -> str:
     if task.facts.refreshes:
         return f"{task.facts.refreshes}, so keep it in the worker, and split its work into shorter steps"
-    isolation = AUTO if task.suits == UNKNOWN else task.suits
     return (
-        f"set isolation = {isolation} in its options or in [{section_for('task', task.name)}], unless it fills a cache "
-        "in memory for other tasks. A child takes about as much memory as the worker"
+        "unless it fills a cache in memory for other tasks, run it in child processes, each of which takes about as "
+        f"much memory as the worker:\n{ini_lines(task.name, PROCESS)}"
     )
 
 
 def check_isolation(found: Deployment) -> Iterator[Finding]:
-    yield from _check_hangs(found)
-    yield from _check_moved(found)
+    """Say why tasks should stay in children, and whether the children suffice."""
+    for name, obstacle in sorted({(name, each) for name, task in found.task_facts() for each in task.obstacles}):
+        yield Finding(OK, "isolation", f"{name} should stay in child processes: {obstacle}")
     for name, node in found.facts.items():
         setup = node.setup
         if setup and setup.fitting_children and setup.fitting_children < setup.prefork_children:
@@ -160,29 +161,6 @@ def check_isolation(found: Deployment) -> Iterator[Finding]:
         text = "With max_tasks_per_child = 1, each run has to import and connect again, so tasks may look CPU-bound"
         fix = "if your tasks can share a child, raise --max-tasks-per-child and ask again"
         yield Finding(UNKNOWN, "isolation", text, fix)
-
-
-def _check_hangs(found: Deployment) -> Iterator[Finding]:
-    if found.lacks_cpu:
-        return
-    hangs = {name: task.hangs_at for name, task in found.task_facts() if task.hangs_at and not task.uses_gevent}
-    for name, line in hangs.items():
-        fix = f"add a time_limit; if its runs share a client, set isolation = process in [{section_for('task', name)}]"
-        yield Finding(WARNING, "isolation", f"A run of {name} has hung in the worker, at {line}", fix)
-
-
-def _check_moved(found: Deployment) -> Iterator[Finding]:
-    moved = {name: task for name, task in found.task_facts() if has_moved(task)}
-    by_cause = defaultdict(list)
-    for name in sorted(moved):
-        by_cause[moved[name].cause].append(name)
-    for names in by_cause.values():
-        if len(names) > MAX_NAMES:
-            text = f"{listing(names)} run in child processes; greenworker inspect isolation says why"
-            yield Finding(OK, "isolation", text)
-        else:
-            for name in names:
-                yield Finding(OK, "isolation", f"{name} runs in child processes: {moved[name].reason}")
 
 
 def check_time_limits(found: Deployment) -> Iterator[Finding]:

@@ -16,6 +16,7 @@ from django.conf import settings as django_settings
 from greenworker.app.app import DJANGO_SETTINGS, App
 from greenworker.app.periodic import new_periodic_task
 from greenworker.app.send.routes import configured_route
+from greenworker.app.services import limit_store
 from greenworker.broker.drivers import driver_class_for
 from greenworker.django import api
 from greenworker.django.database import broker_url_of, check_database
@@ -52,7 +53,18 @@ class DjangoApp(App):
     def begin_worker(self, settings: Settings) -> Settings:
         settings = super().begin_worker(settings)
         self._broker_with_files = settings.broker.url  # the worker creates them
+        if (settings.worker.processes or 1) > 1:
+            self._share_turns(settings)
         return settings
+
+    def _share_turns(self, settings: Settings) -> None:
+        """Make the tasks that run one at a time do so across the worker's processes, if a store can count them."""
+        tasks = [task for task in self.tasks.values() if task.runs_one_at_a_time and task.max_running is None]
+        store = limit_store(settings) if tasks else None
+        if store is not None:
+            store.close()
+            for task in tasks:
+                task.max_running = 1
 
     def use_settings(self, settings: Settings) -> Settings:
         """Also let a ``[beat NAME]`` with a task's name replace or disable the schedule in its code."""
@@ -109,7 +121,15 @@ class DjangoApp(App):
             location = f"{code.co_filename}:{code.co_firstlineno}"
             self.periodic_tasks.append(new_periodic_task(self, name, name, schedule, location=location))
         decorator = self.task(name=name, base=DjangoTask, bind=True, typing=False, **options)
-        cast(DjangoTask, decorator(body_of(definition))).definition = definition
+        task = cast(DjangoTask, decorator(body_of(definition)))
+        task.definition = definition
+        task.runs_one_at_a_time = self._is_from_other_package(definition.func)
+
+    def _is_from_other_package(self, function: Any) -> bool:
+        """Its authors may count on Django's own workers, which run one task at a time."""
+        module = sys.modules.get(function.__module__)
+        is_installed = "-packages" in str(getattr(module, "__file__", ""))  # site-packages, or Debian's dist-packages
+        return is_installed and function.__module__.partition(".")[0] != self.name
 
     def import_tasks(self) -> None:
         """Import the installed apps' ``tasks`` modules and the URLconf, since views may define tasks too."""

@@ -1,7 +1,7 @@
-"""Reports the tasks that share state which separate processes would keep apart, and has them moved.
+"""Reports the tasks that share state which separate processes would keep apart.
 
 The watch (``sharing``) sees the project's own assignments. This adds concurrent runs that overwrite the working
-directory or the environment, even inside a library, or that have to take turns with an asyncio loop or a connection.
+directory or the environment, even inside a library, or that have to take turns with an asyncio loop.
 State that can be made private to a run is not a conflict: see ``isolation/repairs/task_attributes`` and ``run_output``.
 
 Rule: only writes are intercepted, so a task that writes nothing pays nothing. A run counts as using the value that it
@@ -15,21 +15,20 @@ import logging
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from greenworker.base.clock import Timer
-from greenworker.base.current import CurrentRun
-from greenworker.execution.request import Request, current_request
+from greenworker.execution.request import current_request
 from greenworker.green.aio.turns import Turns
 from greenworker.pool.base import Run
-from greenworker.sharing.hazards import OVERLAPPING, Hazard, Hazards, locate
-from greenworker.sharing.source import ACCEPTING_COMMENT, ProjectCode, module_of
+from greenworker.sharing.hazards import NO_LINE, OVERLAPPING, TURNS, Hazard, Hazards, locate_frame
+from greenworker.sharing.source import ACCEPTING_COMMENT, ProjectCode
 
 logger = logging.getLogger(__name__)
 
 MAX_WATCHED = 1_000  # names; tasks may make up a new one for each run
 WORKING_DIRECTORY = "the working directory (os.chdir)"
-MOVE_NOTE = "With isolation = auto, its next runs are in child processes; isolation = green would share it again"
 
 
 class SharedState:
@@ -39,29 +38,28 @@ class SharedState:
         self,
         project: ProjectCode,
         timer: Timer,
-        on_conflict: Callable[[Request, str], object],
-        move: Callable[[Hazard], bool],
         is_cleared: Callable[[Hazard], bool],
+        advice: Callable[[str], str | None],
     ) -> None:
-        """``on_conflict`` is called for runs that take turns. ``move`` returns whether it has moved the task name."""
+        """``advice`` returns a sentence on how to move a green task name to children, or None if it runs there."""
         self.hazards = Hazards()
         self._project = project
         self._timer = timer
-        self._on_conflict = on_conflict
-        self._move = move
         self._is_cleared = is_cleared
+        self._advice = advice
         self._writes: dict[str, tuple[Run, Hazard]] = {}  # the last of each, and what to report if another follows
-        self._taking_turns: set[str] = set()  # the task names that have been logged
 
     def report(self, hazard: Hazard) -> None:
-        """Act on a hazard. A tracer calls this, so the timer logs it: the log's handlers may be the project's."""
-        if self._is_cleared(hazard):
-            return
-        has_moved = self._move(hazard)
-        if self.hazards.add(hazard):
-            verdict = f". {MOVE_NOTE}" if has_moved else ""
-            message = "Task %s%s. To run it in green threads, %s"
-            self._timer.call_later(0, lambda: logger.warning(message, hazard.text, verdict, hazard.cure))
+        """Keep a hazard. A tracer calls this, so the timer logs it: the log's handlers may be the project's."""
+        if not self._is_cleared(hazard) and self.hazards.add(hazard):
+            self._timer.call_later(0, partial(self._log, hazard))
+
+    def _log(self, hazard: Hazard) -> None:
+        advice = self._advice(hazard.task)
+        if advice is None:  # it does no harm in a child
+            logger.info("Task %s. To run it in green threads, %s", hazard.text, hazard.cure)
+        else:
+            logger.warning("Task %s. To keep it in green threads, %s. %s", hazard.text, hazard.cure, advice)
 
     def watch(self) -> None:
         """Intercept writes to the working directory and the environment. Idempotent."""
@@ -69,19 +67,12 @@ class SharedState:
             self._watch_process()
             Turns.listeners.append(self._on_turn)
 
-    def _on_turn(self, what: str, waiting: CurrentRun, owner: CurrentRun) -> None:
-        requests = [run.subject for run in (waiting, owner) if run.subject is not None]
-        for request in requests:
-            self._on_conflict(request, what)
-            if request.name not in self._taking_turns:
-                self._taking_turns.add(request.name)
-                logger.warning(
-                    "Task %s takes turns with other tasks, because they share %s. To run them concurrently, set "
-                    "isolation = process. %s",
-                    request,
-                    what,
-                    MOVE_NOTE,
-                )
+    def _on_turn(self, what: str) -> None:
+        request = current_request()
+        if request is not None:
+            frame = next(self._project.frames(sys._getframe()), None)
+            line = NO_LINE if frame is None else locate_frame(frame)
+            self.report(Hazard.at(line, request.name, TURNS, what, is_firm=True))
 
     def _watch_process(self) -> None:
         original_chdir, original_putenv = os.chdir, os.putenv
@@ -110,8 +101,7 @@ class SharedState:
         frame = next(self._project.frames(caller), caller)
         if ACCEPTING_COMMENT.search(linecache.getline(frame.f_code.co_filename, frame.f_lineno)):
             return
-        place = locate(frame.f_code, module_of(frame), frame.f_lineno)
-        hazard = Hazard(request.name, OVERLAPPING, name, True, True, *place)
+        hazard = Hazard.at(locate_frame(frame), request.name, OVERLAPPING, name, is_firm=True, needs_restart=True)
         last = self._writes.get(name)
         if last is not None or len(self._writes) < MAX_WATCHED:
             self._writes[name] = request.run, hazard

@@ -10,7 +10,8 @@ from typing import Any
 
 from greenworker.green.patching import call_when_imported
 
-FORK, TERMINAL = "fork", "terminal"
+FORK = "a run has forked or used multiprocessing"
+TERMINAL = "a run has opened a pseudo-terminal"
 
 
 def watch_forks(notify: Callable[[str], None]) -> None:

@@ -70,6 +70,15 @@ BLOCKING_DRIVERS = (
 )
 
 
+class _State:
+    pool = ""  # for which ``patch`` was called
+
+
+def prepared_pool() -> str:
+    """Return the pool that this process was prepared for, or "" if it is not a worker."""
+    return _State.pool
+
+
 def patch(pool: str) -> tuple[PatchFinding, ...]:
     """Monkey-patch the process for the pool named ``pool``, and return the problems caused by earlier imports.
 
@@ -78,6 +87,7 @@ def patch(pool: str) -> tuple[PatchFinding, ...]:
     """
     if pool not in POOLS:
         raise ValueError(f"unknown pool {pool!r}; expected one of: {', '.join(POOLS)}")
+    _State.pool = pool
     guard.require("thread_context")
     if pool not in GREEN_POOLS:
         return ()

@@ -7,7 +7,6 @@ and arguments, close descriptors late, and reap every child of the process, whoe
 from __future__ import annotations
 
 import contextlib
-import functools
 import io
 import os
 import posix
@@ -20,7 +19,6 @@ from types import SimpleNamespace
 from typing import Any
 
 from greenworker.green.base import Backend
-from greenworker.green.block_timer import call_uncounted
 from greenworker.green.forking import is_forking_worker
 from greenworker.green.waits import Waits, poll_until
 
@@ -138,11 +136,7 @@ def _wait_for_exit(waits: Waits, pid: int) -> None:
 def _patch_popen(waits: Waits) -> None:
     module: Any = subprocess
     popen = module.Popen
-    init, wait = popen.__init__, popen.wait
-
-    @functools.wraps(init)
-    def start(process: Any, *args: Any, **kwargs: Any) -> None:
-        call_uncounted(functools.partial(init, process, *args, **kwargs))  # it waits until the program has started
+    wait = popen.wait
 
     def poll(process: Any) -> Any:
         if process.returncode is None and waits.can_yield():
@@ -157,7 +151,7 @@ def _patch_popen(waits: Waits) -> None:
         kind = _Writer if pipe.writable() else _Reader
         return pipe if size == 0 else kind(pipe, size if size > 1 else io.DEFAULT_BUFFER_SIZE)
 
-    popen.__init__, popen.poll = start, poll
+    popen.poll = poll
     module.io = SimpleNamespace(**{**vars(io), "open": open_pipe})
     if hasattr(popen, "_communicate"):
         popen._communicate, module._PIPE_BUF = _with_large_writes(popen._communicate), PIPE_BYTES

@@ -19,7 +19,7 @@ from typing import Any
 from greenworker.base.current import CURRENT
 from greenworker.base.stopwatch import MIN_CORE_WAIT, Stopwatch
 from greenworker.green.base import Backend
-from greenworker.green.block_timer import CoreWait
+from greenworker.green.cpu_wait import CoreWait
 from greenworker.green.switches import switches
 
 CORE_WAIT_AGE = 0.05  # seconds after which a wait for a CPU that no run has claimed is forgotten

@@ -23,13 +23,9 @@ class Switches:
         self._trace: Callable[[str, Any], None] | None = None
         self._previous: Callable[[str, Any], object] | None = None
 
-    @property
-    def first(self) -> Listener | None:
-        return self._listeners[0] if self._listeners else None
-
-    def add(self, listener: Listener, *, first: bool = False) -> None:
-        """Call ``listener`` from now on. With ``first``, call it before the others have taken any time."""
-        self._listeners = (listener, *self._listeners) if first else (*self._listeners, listener)
+    def add(self, listener: Listener) -> None:
+        """Call ``listener`` from now on."""
+        self._listeners = (*self._listeners, listener)
         # If another trace function has been installed on top of ours, it may not call ours. So install a new one.
         if self._trace is None or gettrace() is not self._trace:
             self._install()

@@ -48,7 +48,7 @@ class Connection(sqlite3.Connection):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         # A transaction that writes locks the whole file, and children would fail where tasks now wait.
-        self._owner = TransactionOwner(self.threads.can_wait, sqlite3.OperationalError, children_help=False)
+        self._owner = TransactionOwner(self.threads.can_wait, sqlite3.OperationalError)
         roll_back_on_stop(self, self._owner, _roll_back)
         self.take_over_timeout()
 

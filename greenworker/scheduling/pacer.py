@@ -6,8 +6,8 @@ Rules, for green pools:
   backlog waits unstarted, and not half done.
 * A batch is expected to keep the loop busy for BATCH_TIME, so that fast tasks share the round trips for acks and
   results. Tasks that mostly wait get longer batches, which hardly add to their run time.
-* While the loop is never idle, tasks still start, but not those of a name whose own tasks keep it busy. A name
-  whose coroutines queue up on a shared asyncio loop gets about one start for each iteration of that loop.
+* While the loop is never idle, tasks still start. A name whose coroutines queue up on a shared asyncio loop then
+  gets about one start for each iteration of that loop.
 """
 
 from __future__ import annotations
@@ -35,11 +35,6 @@ MAX_SLACK = 0.05  # seconds of CPU time that such a batch may take at most
 BUSY_CHECKS = 10  # after this many such checks, each starts twice as many tasks as the last
 MAX_DOUBLINGS = 10  # so one check starts at most 1,024 tasks
 LATE_PENALTY = 3  # a late check shows that the loop is not responsive, and takes this many off the count of checks
-
-# Those checks leave out a task name whose own tasks keep the loop busy, because one more would only slow them down.
-COMPUTING_SHARE = 0.05  # a running task counts as computing if it takes this share of the loop's time
-MIN_RUNNING = 2  # this many tasks of such a name may run in any case
-MAX_STARVATION = 10.0  # seconds after which one more starts anyway, since the others may be polling for it
 
 StartBatch = Callable[[int | None], None]  # called with the most tasks to start, or None if the loop is idle
 
@@ -176,16 +171,7 @@ class LoopPacer(Pacer):
         return cost <= slack
 
     def fills_loop(self, stats: TaskStats, now: float) -> bool:
-        """See Pacer.fills_loop.
-
-        The running tasks may be polling for one that waits. So the answer is False once the name has had no start for
-        as many seconds as it has running tasks, or for MAX_STARVATION.
-        """
-        if now - stats.started_at < LOOP_LAG.of(stats.task.name):
-            return True
-        running = stats.task.running
-        is_computing = running >= MIN_RUNNING and stats.recent_load(now) >= COMPUTING_SHARE * running
-        return is_computing and now - stats.started_at < min(running, MAX_STARVATION)
+        return now - stats.started_at < LOOP_LAG.of(stats.task.name)
 
     def add(self, stats: TaskStats) -> None:
         if not stats.starting:

@@ -6,6 +6,7 @@ import math
 import threading
 from collections import deque
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from greenworker.adaptive.database import DatabaseLimit
@@ -16,15 +17,13 @@ from greenworker.base.observations import Observation, ReceiverFailed, ResultAwa
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, TimedOut
 from greenworker.execution.request import Request
-from greenworker.isolation.placement.failures import Symptom
-from greenworker.isolation.placement.symptoms import symptom_of
+from greenworker.isolation.advice.symptoms import Symptom, symptom_of
 from greenworker.pool.slots import JobRun
 from greenworker.scheduling.memory_watch import MemoryWatch
 from greenworker.scheduling.tally import RunTally
 from greenworker.scheduling.waits import RATE, Wait
 
 BATCH_TIME = 0.02  # seconds of CPU time that a batch of starts should take: see scheduling/pacer
-LOAD_PERIOD = 0.5  # seconds over which a name's CPU time is averaged
 WAIT_LIFETIME = 0.5  # seconds for which a gate's answer counts as the reason; it is renewed while it holds
 # A rate limit counts as the reason for waiting if it holds tasks for more than this share of the time. A generous rate
 # also makes tasks wait, but only between two starts of a batch.
@@ -66,8 +65,6 @@ class TaskStats:
         self.awaits_results = 0  # for the look-ahead; counts down with each run: see RESULT_MEMORY
         # For the pacer
         self.cost = BATCH_TIME  # the CPU time from a task's start until the loop is idle again
-        self.load = 0.0  # its share of the loop's thread, as of ``load_at``
-        self.load_at = 0.0
         # For the database gate
         self.database = DatabaseLimit()
         self.uses_database = 0  # counts down with each run: see DATABASE_MEMORY
@@ -78,9 +75,6 @@ class TaskStats:
         self.left_database_at = 0.0
         self.database_uses = 1.0  # how often an average run uses the database
         self.outside = 0.0  # the seconds that an average run spends outside the database
-
-    def recent_load(self, now: float) -> float:
-        return self.load * math.exp((self.load_at - now) / LOAD_PERIOD)
 
     def note_wait(self, wait: Wait, now: float) -> None:
         """Record what keeps its next task from starting."""
@@ -111,7 +105,6 @@ class TaskRun(JobRun):
         "database_since",
         "database_time",
         "database_uses",
-        "in_child",
         "is_above_baseline",
         "number",
         "observed",
@@ -129,7 +122,6 @@ class TaskRun(JobRun):
     statistics: Statistics
     running_at_start: int  # how many tasks of its name were running, including this one
     number: int  # its position among the runs of its name
-    in_child: bool  # set by the child gate
     is_above_baseline: bool  # at its start, counting the tasks of all names
     symptom: Symptom | None
     verdict: Verdict
@@ -159,8 +151,17 @@ class Statistics(Middleware):
     """
 
     def __init__(
-        self, policy: ConcurrencyPolicy, measure_memory: Callable[[], int], clock: Clock, slots: int, *, is_green: bool
+        self,
+        policy: ConcurrencyPolicy,
+        measure_memory: Callable[[], int],
+        clock: Clock,
+        slots: int,
+        *,
+        is_green: bool,
+        lock: AbstractContextManager[Any] | None = None,
     ) -> None:
+        """``lock`` is the scheduler's. Hold it to read ``policy``, which the slots of a native pool change."""
+        self.lock = lock or nullcontext()
         self.policy = policy
         self.memory = MemoryWatch(policy, measure_memory)
         self.by_name: dict[str, TaskStats] = {}  # no more than there are registered tasks
@@ -192,11 +193,10 @@ class Statistics(Middleware):
         return limits
 
     def services(self) -> dict[str, dict[str, Any]]:
-        """Return what has been observed of the busiest hosts that tasks call. Only green pools observe."""
-        if self.hub_thread is None:
-            return {}
-        self.apply_observations()
-        return self.policy.services(self._now())
+        """Return what has been observed of the busiest hosts that tasks call."""
+        with self.lock:
+            self.apply_observations()
+            return self.policy.services(self._now())
 
     # --- during a run -----------------------------------------------------------------------------------------------
 
@@ -210,7 +210,6 @@ class Statistics(Middleware):
         run.running_at_start = task.running
         self._running += 1
         run.is_above_baseline = self._running > self.baseline
-        run.in_child = False
         run.symptom = None
         run.verdict = SUCCESS
         run.observed = None
@@ -221,24 +220,13 @@ class Statistics(Middleware):
         if task.limit is not None:
             run.number = self.policy.on_started(task, now)
 
-    def on_cpu_sample(self, run: object, seconds: float) -> int:
-        """Note that ``run`` has had the event loop's thread for about ``seconds``. Does not log, lock or wait.
-
-        Return how many tasks of its name are running.
-        """
-        if not isinstance(run, TaskRun):
-            return 0
-        stats = run.stats
-        now = self._now()
-        stats.load = stats.recent_load(now) + seconds / LOAD_PERIOD
-        stats.load_at = now
-        return stats.task.running
-
     def on_observed(self, run: TaskRun, seen: Observation) -> None:
-        if self.hub_thread is not None:
-            self._observations.append((run, seen, self._now()))
-            if threading.get_native_id() == self.hub_thread:
+        self._observations.append((run, seen, self._now()))
+        if self.hub_thread is None:
+            with self.lock:
                 self.apply_observations()
+        elif threading.get_native_id() == self.hub_thread:
+            self.apply_observations()
 
     def apply_observations(self) -> None:
         while self._observations:
@@ -287,7 +275,7 @@ class Statistics(Middleware):
         if request.started_at:
             stats.ended += 1
             is_above = run.is_above_baseline or self._running > self.baseline
-            stats.tally.runs[run.in_child][is_above] += 1
+            stats.tally.runs[is_above] += 1
             if run.symptom is not None or run.observed is not None or request.started_at > stats.tally.bursts.began_at:
                 _count_if_bad(run, request.started_at, now, is_above=is_above)
             if task.limit is not None or run.observed is not None:
@@ -322,7 +310,6 @@ class Statistics(Middleware):
             now,
             running_at_start=run.running_at_start,
             number=run.number,
-            in_child=run.in_child,
         )
 
 
@@ -332,9 +319,9 @@ def _count_if_bad(run: TaskRun, started_at: float, now: float, *, is_above: bool
     is_bad = False
     if run.symptom is not None:
         is_customers = run.observed is not None and run.observed.has_customer_error
-        is_bad = tally.add_bad(run.symptom, in_child=run.in_child, is_above=is_above, is_customers=is_customers)
+        is_bad = tally.add_bad(run.symptom, is_above=is_above, is_customers=is_customers)
     elif seen and (seen.caught or seen.has_logged_error or seen.refused_by or seen.has_server_error):
-        is_bad = tally.add_if_caught(seen, in_child=run.in_child, is_above=is_above)
+        is_bad = tally.add_if_caught(seen, is_above=is_above)
     if is_bad:
         tally.bursts.add_bad_run(started_at, now, is_above=is_above)
     elif run.verdict is SUCCESS:

@@ -7,8 +7,9 @@ from collections import Counter
 from typing import Any
 
 from greenworker.adaptive.policy import Observed
-from greenworker.isolation.placement.failures import BAD_HOST, MAX_KINDS, REFUSAL, Symptom
-from greenworker.isolation.placement.symptoms import swallowed_symptom
+from greenworker.isolation.advice.symptoms import BAD_HOST, REFUSAL, Symptom, swallowed_symptom
+
+MAX_KINDS = 100  # of errors, for each task name
 
 
 class Bursts:
@@ -36,42 +37,42 @@ class Bursts:
 
 
 class RunTally:
-    """The indexes of ``runs`` and ``bad`` are whether a run was in a child, and whether it was above the baseline.
+    """The index of ``runs`` and ``bad`` is whether a run was above the baseline.
 
     A *bad* run has failed, has been retried because of an error, or has caught one. One broken customer says nothing
     about where or how many tasks should run, so such runs are counted apart.
     """
 
     def __init__(self) -> None:
-        self.runs = [[0, 0], [0, 0]]  # Statistics adds to it directly, which saves each run a call
+        self.runs = [0, 0]  # Statistics adds to it directly, which saves each run a call
         self.bursts = Bursts()
-        self._bad = [[0, 0], [0, 0]]
+        self._bad = [0, 0]
         self._caught = 0
         self._for_customer = 0
         self._errors: Counter[str] = Counter()
         self._sign = ""  # of sharing
         self._receiver_errors: Counter[str] = Counter()
 
-    def add_bad(self, symptom: Symptom, *, in_child: bool, is_above: bool, is_customers: bool = False) -> bool:
+    def add_bad(self, symptom: Symptom, *, is_above: bool, is_customers: bool = False) -> bool:
         """Count a run, and return whether it is a bad one."""
         if is_customers and not symptom.is_sign:
             self._for_customer += 1
             return False
-        self._bad[in_child][is_above] += 1
+        self._bad[is_above] += 1
         if symptom.kind in self._errors or len(self._errors) < MAX_KINDS:
             self._errors[symptom.kind] += 1
-        if symptom.is_sign and not in_child:
+        if symptom.is_sign:
             self._sign = symptom.kind
         return True
 
-    def add_if_caught(self, observed: Observed, *, in_child: bool, is_above: bool) -> bool:
+    def add_if_caught(self, observed: Observed, *, is_above: bool) -> bool:
         """Like ``add_bad`` for a successful run, unless it has only repeated a refused call until that was accepted."""
         is_refused = observed.has_server_error or any(observed.last_refused.values())
         symptom = REFUSAL if is_refused else swallowed_symptom(observed)
         if symptom is None:
             return False
         self._caught += 1
-        return self.add_bad(symptom, in_child=in_child, is_above=is_above, is_customers=observed.has_customer_error)
+        return self.add_bad(symptom, is_above=is_above, is_customers=observed.has_customer_error)
 
     def add_receiver_error(self, text: str) -> None:
         """Count the error of a signal's receiver. It says nothing about the task, and so makes no run bad."""
@@ -92,7 +93,6 @@ class RunTally:
         }
 
 
-def _by_condition(counts: list[list[int]]) -> dict[str, int]:
-    green, children = map(sum, counts)
-    within, above = map(sum, zip(*counts, strict=True))
-    return {"all": green + children, "green": green, "children": children, "within": within, "above": above}
+def _by_condition(counts: list[int]) -> dict[str, int]:
+    within, above = counts
+    return {"all": within + above, "within": within, "above": above}

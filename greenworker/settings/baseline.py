@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from greenworker.base.records import record
 from greenworker.base.resources import cpu_count
+from greenworker.settings.celery_defaults import CELERY_DEFAULT
 from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 
@@ -19,8 +20,7 @@ class Baseline:
     """The baseline of one worker process. With ``--processes``, each has its share of the total."""
 
     concurrency: int  # the tasks at once that are known to be safe: -c, --min-concurrency, or one per core
-    is_given: bool  # the operator or the project has chosen that number
-    is_prefork_sized: bool  # it is given, and prefork could have run as many processes
+    is_prefork_sized: bool  # that number is set, and prefork could have run as many processes
     pool: str | None  # the pool that Celery would use, or None if the app is not a Celery project
     tasks_at_once: int  # what Celery would run: ``concurrency``, but one per core if that is too large for prefork
     messages: int  # the unacknowledged messages that Celery would hold
@@ -61,7 +61,6 @@ def baseline_of(settings: Settings) -> Baseline:
         tasks_at_once = cores
     return Baseline(
         concurrency=concurrency,
-        is_given=given is not None,
         is_prefork_sized=is_prefork_sized,
         pool=settings.celery_pool,
         tasks_at_once=tasks_at_once,
@@ -86,11 +85,27 @@ def _prefetch_multiplier(settings: Settings) -> float:
 def has_one_slot(settings: Settings) -> bool:
     """Return whether the operator or the project has asked for ``-c 1``."""
     worker = settings.worker
-    return has_fixed_concurrency(settings) and worker.slots.maximum == 1 and (worker.processes or 1) == 1
+    is_chosen = has_fixed_concurrency(settings) and not has_default_concurrency(settings)
+    return is_chosen and worker.slots.maximum == 1 and (worker.processes or 1) == 1
 
 
 def has_fixed_concurrency(settings: Settings) -> bool:
-    """Return whether the operator or the project has set a number of slots, or a range for autoscaling."""
+    """Return whether a setting or Celery's default gives a number of slots, or a range for autoscaling."""
     worker = settings.worker
     is_number = not (settings.origin("worker", "concurrency").is_default or isinstance(worker.concurrency, AutoSlots))
     return worker.autoscale is not None or is_number
+
+
+def has_default_concurrency(settings: Settings) -> bool:
+    """Return whether this is a Celery project for which nobody has chosen a concurrency."""
+    return settings.worker.autoscale is None and settings.origin("worker", "concurrency") == CELERY_DEFAULT
+
+
+def has_native_pool(settings: Settings) -> bool:
+    """Return whether the operator has named a pool without green threads."""
+    return settings.worker.pool not in PATCHED_POOLS and not settings.origin("worker", "pool").is_default
+
+
+def may_run_green(settings: Settings) -> bool:
+    """Return whether the flags leave room for green tasks. With ``-c 1``, a project probably counts on its process."""
+    return not (has_native_pool(settings) or has_one_slot(settings) or settings.worker.max_tasks_per_child == 1)

@@ -11,8 +11,10 @@ from typing import Any
 
 from greenworker.base import units
 from greenworker.base.records import record
-from greenworker.settings.kinds import AutoSlots
+from greenworker.settings.model import Origin
 from greenworker.settings.named import AUTO
+
+CELERY_DEFAULT = Origin("project", "Celery's default")
 
 
 @record
@@ -24,8 +26,8 @@ class CeleryDefault:
 
 
 CELERY_DEFAULTS: Mapping[tuple[str, str], CeleryDefault] = {
-    # The project's tasks and services have only been tried at prefork's concurrency.
-    ("worker", "concurrency"): CeleryDefault(AutoSlots(1_000), "{}, or one per core with the threads pool"),
+    # The project's tasks and services have only been tried at Celery's concurrency.
+    ("worker", "concurrency"): CeleryDefault(wording="one per core"),
     ("worker", "queues"): CeleryDefault(wording="the project's task_queues, or else its task_default_queue"),
     # Celery's shutdown waits for these tasks indefinitely, and they are lost if they do not finish.
     ("worker", "shutdown_timeout"): CeleryDefault(
@@ -37,7 +39,7 @@ CELERY_DEFAULTS: Mapping[tuple[str, str], CeleryDefault] = {
     ("worker", "max_depth"): CeleryDefault(900),
     # As in Celery: the project's tasks may not be safe to run twice.
     ("task", "acks_late"): CeleryDefault(False),
-    # Tasks that were written for prefork may block.
+    # Tasks that were written for prefork may block, or count on a process of their own.
     ("task", "isolation"): CeleryDefault(
         AUTO, "{}, or process with -c 1 or max_tasks_per_child = 1, unless a pool other than prefork is named"
     ),

@@ -10,10 +10,12 @@ import argparse
 import os
 import stat
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from greenworker.settings.ini import CONFIG_FLAGS, Document, config_paths, read_files, read_ini
+from greenworker.settings.kinds import Boolean
 from greenworker.settings.table import ROW_BY_NAME, SettingRow
 from greenworker.settings.worker import PROCESS_POOLS
 
@@ -46,17 +48,33 @@ def find_surroundings(argv: Sequence[str], environ: Mapping[str, str]) -> Surrou
     return Surroundings(paths, *values) if paths or any(values) else None
 
 
-def find_pool(argv: Sequence[str], environ: Mapping[str, str]) -> str:
-    """Return the pool that a command with these arguments (excluding the program name) will use.
+def find_value(section: str, key: str, argv: Sequence[str], environ: Mapping[str, str], default: Any = None) -> Any:
+    """Return a setting of a command with these arguments (excluding the program name).
 
-    As in ``load_settings``, flags override the environment, which overrides INI files, which override the default. If
-    the name is invalid, return the default; ``load_settings`` will report the error.
+    As in ``load_settings``, flags override the environment, which overrides INI files. If the value is unset or
+    invalid, return ``default`` or else the setting's own; ``load_settings`` will report the error.
     """
-    return str(_value(_POOL, argv, environ))
+    return _value(ROW_BY_NAME[section, key], argv, environ, default)
+
+
+def find_entries(section: str, key: str, argv: Sequence[str], environ: Mapping[str, str]) -> list[Any]:
+    """Return the valid values of a key in all named sections of a kind, such as ``[task PATTERN]``."""
+    row = ROW_BY_NAME[section, key]
+    values = []
+    with suppress(argparse.ArgumentError, ValueError):  # as in ``find_value``
+        for document in _documents(_parse_flags(row, argv), environ):
+            entries = [each for each in document.entries if each.key == key and each.section.startswith(f"{section} ")]
+            values += [row.kind.parse(each.value) for each in entries if each.value]
+    return values
+
+
+def names_pool(argv: Sequence[str], environ: Mapping[str, str]) -> bool:
+    """Return whether the operator has chosen a pool."""
+    return bool(_value(_POOL, argv, environ, default=""))
 
 
 def find_disabled_integrations(argv: Sequence[str], environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Like ``find_pool``, for ``[worker] disabled_integrations``."""
+    """Like ``find_value``, for ``[worker] disabled_integrations``."""
     return tuple(_value(_DISABLED_INTEGRATIONS, argv, environ))
 
 
@@ -90,12 +108,13 @@ def is_prefork_pool(text: str | None) -> bool:
     return text is not None and text.strip().lower() in PROCESS_POOLS
 
 
-def _value(row: SettingRow, argv: Sequence[str], environ: Mapping[str, str]) -> Any:
+def _value(row: SettingRow, argv: Sequence[str], environ: Mapping[str, str], default: Any = None) -> Any:
+    default = row.default if default is None else default
     try:
         text = next(_raw_values(row, argv, environ), None)
-        return row.default if text is None or not text.strip() else row.kind.parse(text.strip())
+        return default if text is None or not text.strip() else row.kind.parse(text.strip())
     except (argparse.ArgumentError, ValueError):
-        return row.default
+        return default
 
 
 def _raw_values(row: SettingRow, argv: Sequence[str], environ: Mapping[str, str]) -> Iterator[str]:
@@ -113,7 +132,8 @@ def _raw_values(row: SettingRow, argv: Sequence[str], environ: Mapping[str, str]
 
 def _parse_flags(row: SettingRow, argv: Sequence[str]) -> argparse.Namespace:
     flags = argparse.ArgumentParser(allow_abbrev=False, add_help=False, exit_on_error=False)
-    flags.add_argument(*row.flags, dest="value")
+    switch: dict[str, Any] = {"nargs": "?", "const": "yes"} if isinstance(row.kind, Boolean) else {}
+    flags.add_argument(*row.flags, dest="value", **switch)
     flags.add_argument(*CONFIG_FLAGS, dest="config_files", action="append", default=[])
     return flags.parse_known_args(list(argv))[0]
 

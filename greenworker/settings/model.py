@@ -94,17 +94,15 @@ class TaskSettings:
         GREEN,
         Choice(ISOLATIONS),
         "Where tasks run. With green, they run in the worker's own process. With process, they run in child "
-        "processes, one task at a time in each. With auto, the worker chooses for each task name: in a project that "
-        "was written for prefork, a name starts in child processes, and goes green if it is busy, mostly waits, and no "
-        "shared state is found. In other projects it starts green. See docs/explanation/isolation.md.",
+        "processes, one task at a time in each. auto means process in a Celery project that was written for prefork, "
+        "unless begins_green is set, and green in any other project. See docs/explanation/isolation.md.",
         flags=("--isolation",),
     )
     begins_green: bool = setting(
         False,
         Boolean(),
-        "Say that the tasks are thread-safe. With isolation = auto, they then run green from the start, although the "
-        "project was written for prefork. Unlike with isolation = green, the worker still examines them, and moves "
-        "them to child processes if need be.",
+        "Say that the tasks are thread-safe. With isolation = auto, they then run green, although the project was "
+        "written for prefork. The worker warns if it notices shared state, but never moves a task.",
         flags=("--thread-safe",),
     )
     time_limit: float | None = optional(

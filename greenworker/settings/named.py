@@ -181,7 +181,7 @@ class TaskPatternSettings:
     )
     begins_green: bool | None = optional(
         Boolean(),
-        "Whether these tasks run green from the start: see [task] begins_green.",
+        "Whether these tasks are thread-safe: see [task] begins_green.",
         default_note="[task] begins_green",
     )
     time_limit: float | None = optional(

@@ -33,8 +33,7 @@ from greenworker.settings.kinds import (
 POOLS = ("gevent", "eventlet", "threads", "solo")
 PROCESS_POOLS = ("prefork", "processes")  # Celery's
 NO_PREFORK_POOL = (
-    "greenworker has no prefork pool, and needs none: without -P, a Celery project's tasks start in child processes. "
-    "To keep them there, as prefork does, pass --isolation process"
+    "greenworker has no prefork pool, and needs none: without -P, a Celery project's tasks run in child processes"
 )
 _CLASSES = Names(
     "MODULE:CLASS,...",
@@ -109,7 +108,8 @@ class WorkerSettings:
     pool: str = setting(
         "gevent",
         PoolName(POOLS),
-        "How tasks run: on green threads, on native threads, or one at a time.",
+        "How tasks run: on green threads, on native threads, or one at a time. If this is not set and all tasks run in "
+        "child processes, the worker uses threads, so that nothing is monkey-patched.",
         flags=("-P", "--pool"),
     )
     concurrency: int = setting(
@@ -117,7 +117,8 @@ class WorkerSettings:
         SlotCount(1, MAX_SLOTS),
         "Number of tasks that may run at once (the slots in the pool), or auto. With auto, there are 1000 slots, and "
         "on green threads each task name also gets a limit of its own. That limit starts at one task per core, grows "
-        "while runs succeed, and shrinks if they fail or slow down. See docs/explanation/concurrency.md.",
+        "while runs succeed, and shrinks if they fail or slow down. Each start begins afresh. See "
+        "docs/explanation/concurrency.md.",
         flags=("-c", "--concurrency"),
     )
     min_concurrency: int | None = optional(
@@ -142,7 +143,7 @@ class WorkerSettings:
         "Watch the tasks' HTTP and SMTP calls, and the errors that they log. concurrency = auto uses this to notice "
         "an overloaded service, and greenworker inspect services shows it. With no, the worker does not notice a "
         "refused call if the task catches the error, and does not limit how many tasks use a mail server at once. "
-        "The threads and solo pools only time the calls. See docs/explanation/concurrency.md.",
+        "See docs/explanation/concurrency.md.",
     )
     time_breakdown: bool = setting(
         True,
@@ -153,8 +154,9 @@ class WorkerSettings:
     watch_shared_state: bool = setting(
         True,
         Boolean(),
-        "Examine tasks for keeping the data of one run in shared state. Applies to a Celery project with isolation = "
-        "auto or process. If this is off, tasks go green unexamined. See docs/how-to/finding-shared-state.md.",
+        "Examine a Celery project's tasks for keeping the data of one run in shared state. The findings are only "
+        "advice. If this is off, the doctor proposes no task for green threads. See "
+        "docs/how-to/finding-shared-state.md.",
     )
     shared_places: tuple[str, ...] = setting(
         (),
@@ -204,24 +206,19 @@ class WorkerSettings:
     children: int | None = optional(
         Integer(1, 1_000),
         "Maximum number of child processes, which run the tasks that [task] isolation takes out of the worker's own "
-        "process. If this is not set, a concurrency of up to 64 allows that many children, as far as the memory "
-        "budget has room. Without a concurrency, isolation = auto uses as many as prefork would, and "
-        "an extra one for a task name that has nothing running. Beyond the number that prefork would start, only "
-        "one child per core may compute, and a Celery project's children must be small. If it is not set and "
-        "isolation = process, a concurrency that you set is the number of children. See docs/how-to/cpu-bound.md.",
+        "process. If this is not set, those beyond one per core start only as far as the memory budget has room. See "
+        "docs/reference/processes.md.",
         flags=("--children",),
-        default_note="four per core",
+        default_note="one per core if tasks are green by default; else concurrency, min_concurrency or one per core",
     )
     max_tasks_per_child: int | None = optional(
         Integer(0, 1_000_000_000),
-        "Replace a child process, or a green slot that keeps its context, after it has run this many tasks. With "
-        "isolation = auto, tasks that make the worker keep growing move to child processes.",
+        "Replace a child process, or a green slot that keeps its context, after it has run this many tasks.",
         flags=("--max-tasks-per-child",),
     )
     max_memory_per_child: int | None = optional(
         Integer(0, 2**40),
-        "Replace a child process once a task leaves it with this much resident memory, in KiB as in Celery. With "
-        "isolation = auto, tasks that make the worker itself grow by more than this move to child processes.",
+        "Replace a child process once a task leaves it with this much resident memory, in KiB as in Celery.",
         flags=("--max-memory-per-child",),
     )
     autoscale: SlotRange | None = optional(  # noqa: RUF009 - an immutable tuple
@@ -297,7 +294,7 @@ class WorkerSettings:
         True,
         Boolean(),
         "Have TLS contexts read only the CA certificates that they need, from a private directory in TMPDIR, instead "
-        "of parsing the whole bundle. Applies to the gevent and eventlet pools, and their child processes.",
+        "of parsing the whole bundle. Does not apply if the threads or solo pool is named.",
     )
     reuse_connections: bool = setting(
         False,

@@ -7,8 +7,7 @@ Patching would see neither, and an audit hook could never be removed.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any
 
@@ -38,33 +37,6 @@ CACHE_METHODS = frozenset(
 )
 FOLLOWED_IN_C = BLOCKING_FUNCTIONS | CONNECTION_METHODS | IO_METHODS | PROCESS_WIDE_SETTERS | RESETTING_METHODS
 FOLLOWED_IN_PYTHON = CONNECTION_METHODS | CACHE_METHODS | SQLALCHEMY_METHODS
-
-
-@contextmanager
-def following_functions(on_function: Callable[[FrameType], object], max_calls: int) -> Iterator[None]:
-    """Call ``on_function`` when this thread first enters a function. Give up after about ``max_calls`` calls.
-
-    This is cheaper than ``follow_calls``, because a trace function gets a quarter of the events of a profile function.
-    """
-    seen: dict[int, CodeType] = {}  # Keeping the code alive prevents the reuse of its id.
-    calls_left = max_calls
-
-    def on_call(frame: FrameType, event: str, argument: Any) -> None:
-        nonlocal calls_left
-        calls_left -= 1
-        if id(frame.f_code) not in seen:
-            seen[id(frame.f_code)] = frame.f_code
-            on_function(frame)
-        elif calls_left < 0:
-            sys.settrace(None)
-
-    if sys.gettrace() is None:  # otherwise coverage or a debugger needs it
-        sys.settrace(on_call)
-    try:
-        yield
-    finally:
-        if sys.gettrace() is on_call:
-            sys.settrace(None)
 
 
 def follow_calls(

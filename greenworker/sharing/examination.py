@@ -10,7 +10,7 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from greenworker.base.current import current_run
-from greenworker.sharing.calls import follow_calls, following_functions
+from greenworker.sharing.calls import follow_calls
 from greenworker.sharing.comparison import Comparison, Suspicion
 from greenworker.sharing.environment import EnvironmentWatch
 from greenworker.sharing.hazards import Hazard, Hazards, is_cleared
@@ -25,7 +25,6 @@ from greenworker.sharing.tracers import OUR_BUGS, Watch, thread_waits
 # This many calls are followed in one run, at about 2 microseconds each.
 MAX_CALLS = 200_000
 MAX_CALLS_AFTER_CLEAN_RUN = 15_000  # if the task's last comparison has shown nothing
-FIRST_RUN_CALLS = 500_000  # A first run also imports modules.
 # The watch describes a hazard more precisely than the comparison, so it gets this many runs to settle a suspicion.
 RUNS_RESERVED_FOR_WATCH = 3
 
@@ -76,14 +75,6 @@ class Examiner:
             self._run = None
             self.result = compared.verdict(run, found.all(), self._cleared)
 
-    @contextmanager
-    def preparing(self, task: str) -> Iterator[None]:
-        """Only note which code a run enters, so that the next can be compared. That is cheaper than ``examining``."""
-        self.result = RunFindings(is_conclusive=False, hazards=[])
-        history = self.history(task)
-        with self._following_threads(history), ComparedRun(self._watch, history).preparing():
-            yield
-
     def _following_threads(self, history: TaskHistory) -> AbstractContextManager[None]:
         """Add the functions that the run's threads enter to the history.
 
@@ -113,12 +104,6 @@ class ComparedRun:
         self._pause = pause
         self._is_reliable = False  # The snapshot covered the run's modules, and nothing disturbed the comparison.
         self._suspicions: list[Suspicion] = []
-
-    def preparing(self) -> AbstractContextManager[None]:
-        """Only learn which functions the enclosed run enters."""
-        comparison = Comparison(self._history, self._watch.rules, self._pause)
-        on_function = partial(self._safely, comparison.on_function)
-        return following_functions(on_function, FIRST_RUN_CALLS)
 
     @contextmanager
     def comparing(self, *, is_warm: bool) -> Iterator[None]:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import lru_cache
 from types import CodeType, FrameType, FunctionType
 from typing import NamedTuple
 
-from greenworker.sharing.source import find_functions, find_module, module_of, source_of
+from greenworker.sharing.source import module_of, source_of
 
+EXAMINED_RUNS = 5  # An examination is complete after this many successful runs.
 MAX_PER_TASK = 10  # A task may change a place with a new name in each run.
 
-# These are the kinds of hazard, which KINDS explains. Their values are saved with the verdicts.
+# These are the kinds of hazard, which KINDS explains.
 RESTORED = "restored"
 TEMPORARY = "temporary"
 OVERLAPPING = "overlapping"
@@ -25,6 +25,7 @@ PROCESS = "process"
 LOCK = "lock"
 CACHE_LOCK = "cache lock"
 SAME_CONNECTION = "same connection"
+TURNS = "turns"
 
 
 class Wording(NamedTuple):
@@ -56,24 +57,22 @@ KINDS = {
         "leaves a lock or a setting in a pooled connection, and counts on getting the same one for {}",
         "keep one connection for the whole run, with engine.connect() and Session(bind=connection)",
     ),
+    TURNS: Wording("takes turns with other tasks, because they use {}", "give each run its own"),
     FILE: Wording("writes the same file with {} in run after run", "give each run its own file, as tempfile does"),
     PROCESS: Wording("changes a state of the process with {}", "use an object or an argument that only this run has"),
 }
 
 
 class SourceLine(NamedTuple):
-    """A line of the project, with enough about its function to find the line again after a deploy."""
+    """A line of the project."""
 
     path: str
     line: int
     module: str
-    function: str
-    function_line: int  # the line of its ``def``
-    checksum: int  # of the function's text, to recognize it after a deploy; 0 if there is no source
 
 
 # This is for a change that no line of the project is known to have made.
-NO_LINE = SourceLine(path="", line=0, module="", function="", function_line=0, checksum=0)
+NO_LINE = SourceLine(path="", line=0, module="")
 
 
 class Hazard(NamedTuple):
@@ -84,13 +83,10 @@ class Hazard(NamedTuple):
     expression: str  # what is shared, such as "client.api_key"
     is_firm: bool  # The change cannot be meant for other tasks, so this task may move to another process.
     needs_restart: bool  # A run may have saved and restored another run's value, which stays until the worker restarts.
-    # The rest are the fields of a SourceLine. They are repeated here because a hazard is saved as a flat list.
+    # The rest are the fields of a SourceLine. They are repeated here because a hazard is sent as a flat list.
     path: str
     line: int
     module: str  # Without a path, this is the library's module that has the place, if any.
-    function: str
-    function_line: int
-    checksum: int
 
     @classmethod
     def at(
@@ -109,10 +105,6 @@ class Hazard(NamedTuple):
     def is_inside_library(self) -> bool:
         """Whether a library changes its own global, so that the project has no line to edit."""
         return bool(self.module) and not self.path
-
-    @property
-    def evidence(self) -> str:
-        return f"{self.expression} at {self.path}:{self.line}" if self.path else self.expression
 
     @property
     def text(self) -> str:
@@ -134,7 +126,7 @@ class Hazard(NamedTuple):
         cure = f"{KINDS[self.kind].cure}. Otherwise this task needs isolation = process"
         if self.kind in (SESSION, CONNECTION):
             cure += ". Children cannot share a connection that was opened at import, so open it in worker_process_init"
-        if self.kind in (SESSION, SAME_CONNECTION):  # sharing it is never safe
+        if self.kind in (SESSION, SAME_CONNECTION, TURNS):  # sharing it is never meant
             return cure
         if self.kind == LOCK:
             return f"{cure}. But if it holds the lock only briefly, add {self.expression} to [worker] shared_places"
@@ -143,17 +135,6 @@ class Hazard(NamedTuple):
         else:  # No line is known that could take the comment.
             how_to_allow = f"add {self.expression} to [worker] shared_places"
         return f"{cure}. If the value is shared on purpose, {how_to_allow}"
-
-    def in_current_code(self) -> Hazard | None:
-        """Return this saved hazard with its present file and line, or None if its function has been edited."""
-        if not self.checksum:  # There is no source to compare.
-            return self
-        path = find_module(self.module) or self.path  # A deploy may have put the module into another folder.
-        for source in find_functions(path, self.function):
-            if source.checksum == self.checksum:
-                offset_in_function = self.line - self.function_line
-                return self._replace(path=path, line=source.line + offset_in_function, function_line=source.line)
-        return None
 
     def is_graver_than(self, other: Hazard) -> bool:
         """Rank a firm hazard above one that is not. Among equals, one that needs a restart is graver."""
@@ -171,20 +152,17 @@ def is_cleared(expression: str, cleared: Iterable[str]) -> bool:
     return False
 
 
-@lru_cache(maxsize=1_000)
 def locate(code: CodeType, module: str, line: int) -> SourceLine:
     """Describe a line of a function."""
-    source = source_of(code)
-    if source is None:
-        return SourceLine(code.co_filename, line, module, code.co_name, function_line=0, checksum=0)
-    return SourceLine(code.co_filename, line, module, code.co_name, source.line, source.checksum)
+    return SourceLine(code.co_filename, line, module)
 
 
 def locate_definition(function: FunctionType) -> SourceLine:
     """Describe the line of a function's ``def``."""
     code = function.__code__
-    first = locate(code, function.__globals__.get("__name__", ""), code.co_firstlineno)  # which may be a decorator's
-    return first._replace(line=first.function_line or first.line)
+    source = source_of(code)
+    line = code.co_firstlineno if source is None else source.line  # the former may be a decorator's
+    return locate(code, function.__globals__.get("__name__", ""), line)
 
 
 def locate_frame(frame: FrameType) -> SourceLine:

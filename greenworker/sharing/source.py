@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import importlib.util
 import inspect
 import linecache
 import re
-import sys
 import tokenize
-import zlib
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
-from importlib.machinery import all_suffixes
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import NamedTuple
@@ -61,10 +57,6 @@ class FunctionSource(NamedTuple):
     line: int
     text: str
 
-    @property
-    def checksum(self) -> int:
-        return zlib.crc32(self.text.encode())
-
     def numbered_lines(self) -> dict[int, str]:
         """Return the text of each line, by its number in the file."""
         return dict(enumerate(self.text.split("\n"), start=self.line))
@@ -94,56 +86,24 @@ def module_of(frame: FrameType) -> str:
 
 def source_of(code: CodeType) -> FunctionSource | None:
     """Return the source of a function without its decorators, or None if it cannot be read."""
-    # ``co_firstlineno`` may be the line of a decorator, so we take the first matching ``def`` from there on.
-    candidates = find_functions(code.co_filename, code.co_name, start=code.co_firstlineno)
-    return next(candidates, None)
-
-
-def find_functions(path: str, name: str, start: int = 1) -> Iterator[FunctionSource]:
-    """Yield the functions of this name in a file, from line ``start`` on. An unreadable file has none."""
-    openings = (f"def {name}(", f"def {name}[")  # The second is for a generic function: ``def first[T](...)``.
+    # The second is for a generic function: ``def first[T](...)``.
+    openings = (f"def {code.co_name}(", f"def {code.co_name}[")
     try:
-        lines = _read_lines(path)
-        for index in range(start - 1, len(lines)):
+        lines = _read_lines(code.co_filename)
+        # ``co_firstlineno`` may be the line of a decorator, so we take the first matching ``def`` from there on.
+        for index in range(code.co_firstlineno - 1, len(lines)):
             text = lines[index].lstrip().removeprefix("async ")
             if text.startswith(openings):
-                block = inspect.getblock(lines[index:])
-                yield FunctionSource(line=index + 1, text="".join(block))
+                return FunctionSource(line=index + 1, text="".join(inspect.getblock(lines[index:])))
     except TimeoutError:
         # This is an OSError too, but it comes from the task's own signal handler, so the task has to get it.
         raise
     except (OSError, SyntaxError, ValueError, tokenize.TokenError):
-        return  # The file is gone, or has been replaced since its import.
+        return None  # The file is gone, or has been replaced since its import.
+    return None
 
 
 @lru_cache(maxsize=8)  # linecache would keep the whole project in memory
 def _read_lines(path: str) -> list[str]:
     with tokenize.open(path) as file:
         return file.readlines()
-
-
-def find_module(module: str) -> str | None:
-    """Return the file of a module, which need not have been imported. Each deploy may put it into another folder."""
-    imported_file = getattr(sys.modules.get(module), "__file__", None)
-    if imported_file:
-        return str(imported_file)
-    # For a dotted name, find_spec would import the parent packages, and so run the project's code.
-    package, *submodules = module.split(".")
-    package_folders = getattr(sys.modules.get(package), "__path__", None)
-    if not package_folders:  # The package has not been imported either, or it is a single file.
-        try:
-            spec = importlib.util.find_spec(package)  # An editable install may be known only to an import hook.
-        except (ImportError, ValueError):  # A hook refuses it, or it is a generated module.
-            return None
-        if spec is None:
-            return None
-        if not submodules:
-            return spec.origin
-        package_folders = spec.submodule_search_locations or []
-    for folder in package_folders:
-        stem = Path(folder, *submodules)
-        paths = [f"{start}{suffix}" for start in (stem / "__init__", stem) for suffix in all_suffixes()]
-        for path in paths:
-            if Path(path).is_file():
-                return path
-    return None

@@ -59,10 +59,10 @@ class Generation:
         self.templates: dict[str, list[Role]] = {name: [] for name in self.workers}  # each forks the next
         self.restarts = dict.fromkeys(self.positions(), Backoff())
         self.recycles = dict.fromkeys(self.positions(), Backoff())
-        preloaded = {name: own.worker for name, own in self.workers.items() if can_preload and _may_preload(own)}
-        pools = Counter(worker.pool for worker in preloaded.values())
-        for name, worker in preloaded.items():
-            if pools[worker.pool] > 1:
+        preloaded = {name: own for name, own in self.workers.items() if can_preload and _may_preload(own)}
+        imports = Counter(map(_kind_of_import, preloaded.values()))
+        for name, own in preloaded.items():
+            if imports[_kind_of_import(own)] > 1:
                 self.templates[name].append(Role.IMPORT_TEMPLATE)
             if self.count(name) > 1:
                 self.templates[name].append(Role.WORKER_TEMPLATE)
@@ -81,6 +81,13 @@ class Generation:
 
     def positions(self) -> list[Position]:
         return [Position(worker, number) for worker in self.workers for number in range(self.count(worker))]
+
+
+def _kind_of_import(settings: Settings) -> tuple[str, str]:
+    """Return what decides whether a worker is monkey-patched: see ``cli/pool_choice``."""
+    is_stated = settings.origin("task", "isolation").is_set_by_operator
+    chooses_pool = settings.origin("worker", "pool").is_default and is_stated
+    return settings.worker.pool, settings.task.isolation if chooses_pool else ""
 
 
 def _may_preload(settings: Settings) -> bool:
@@ -129,11 +136,11 @@ class Entry:
         return self.role is Role.WORKER or not self.has_started
 
     def serves(self, worker: str) -> bool:
-        """Return whether it is a process of this worker. Workers with the same pool share one import."""
+        """Return whether it is a process of this worker. Workers that are patched alike share one import."""
         if self.role is not Role.IMPORT_TEMPLATE:
             return worker == self.position.worker
         settings_of = self.generation.settings_of
-        return settings_of(worker).worker.pool == settings_of(self.position.worker).worker.pool
+        return _kind_of_import(settings_of(worker)) == _kind_of_import(settings_of(self.position.worker))
 
 
 EntryT = TypeVar("EntryT", bound=Entry)

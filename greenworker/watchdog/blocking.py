@@ -35,7 +35,7 @@ from greenworker.base.threads import RESTART_DELAY
 from greenworker.execution.interruption import NEVER
 from greenworker.execution.request import Request
 from greenworker.green.base import Backend
-from greenworker.green.block_timer import cpu_wait
+from greenworker.green.cpu_wait import cpu_wait
 from greenworker.green.stacks import (
     IMPORT_ADVICE,
     IMPORTING,

@@ -31,7 +31,6 @@ from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.interruption import STUCK_INTERVAL
 from greenworker.execution.outcome import Requeued
 from greenworker.execution.request import Request, Stage
-from greenworker.green import block_timer
 from greenworker.green.stacks import get_local
 from greenworker.pool.base import Run
 
@@ -43,8 +42,7 @@ LOOP_ISOLATION = "greenworker.green.aio.loops"
 ASYNC_TASKS = "greenworker.execution.asyncio_loop"
 
 # Code that must not be interrupted: packages that hold shared locks, and the module that isolates asyncio loops.
-# The block timer runs in the garbage collector's callbacks, whose exceptions are lost.
-LOCKING = (*(f"{each.__name__}." for each in (broker, limits, results, logging, block_timer)), f"{LOOP_ISOLATION}.")
+LOCKING = (*(f"{each.__name__}." for each in (broker, limits, results, logging)), f"{LOOP_ISOLATION}.")
 
 
 class TaskRun(NamedTuple):

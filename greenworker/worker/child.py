@@ -18,7 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import cached_property, partial
 from itertools import takewhile
@@ -40,7 +40,7 @@ from greenworker.execution.outcome import Requeued, Succeeded
 from greenworker.execution.request import START, SUBMIT, Request
 from greenworker.green import native
 from greenworker.green.backends import is_patched
-from greenworker.green.block_timer import CoreWait, cpu_wait
+from greenworker.green.cpu_wait import CoreWait, cpu_wait
 from greenworker.green.fork_watch import watch_forks
 from greenworker.green.forking import MainInterrupter
 from greenworker.green.patching import call_when_imported
@@ -51,6 +51,7 @@ from greenworker.integrations.forking import close_django_connections, flush_lib
 from greenworker.integrations.registry import registry
 from greenworker.integrations.sqlalchemy.refusals import refusal_guard
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers
+from greenworker.isolation.advice.obstacles import find_obstacles
 from greenworker.isolation.children.channel import (
     INTERRUPT_SIGNAL,
     Examined,
@@ -63,14 +64,12 @@ from greenworker.isolation.children.channel import (
     frame,
 )
 from greenworker.isolation.children.fork_server import ForkServer, flush_streams
-from greenworker.isolation.placement.verdicts import Cause
 from greenworker.middleware.hooks import HookRunner
 from greenworker.middleware.release import worker_releases
 from greenworker.middleware.start_context import StartContext
 from greenworker.protocol.message import Limits, decode_task
-from greenworker.settings.named import AUTO
+from greenworker.settings.baseline import has_native_pool
 from greenworker.sharing.examination import Examiner
-from greenworker.sharing.own_connections import has_pool
 from greenworker.signals import worker_process_init, worker_process_shutdown
 from greenworker.worker.controller import WorkController, freeze_and_trim_memory
 from greenworker.worker.execution import ordered_middleware
@@ -155,7 +154,7 @@ class ChildWorker:
         self._cpu_at_start = 0.0  # of the current job
         signal.signal(INTERRUPT_SIGNAL, self._on_signal)
 
-        if backend.green and not is_patched():  # as in the worker
+        if not (has_native_pool(settings) or is_patched()):  # as in green threads
             native.inherit_context()
         self._timer = timer = HeapTimer(clock)
         self._handoff = engine.handoff(app)
@@ -168,15 +167,15 @@ class ChildWorker:
 
         if uses_django():
             registry.install("django_cache")
-        if settings.worker.observe_calls and (backend.green or settings.worker.time_breakdown):
+        if settings.worker.observe_calls:
             registry.observe_calls()
         if settings.worker.time_breakdown:
             registry.time_queries()
-        worker.isolation.watch_gevent_use(partial(self._on_seen, Cause.USES_GEVENT.value))
-        self._modes = worker.isolation.modes
-        if AUTO in self._modes.values():
-            watch_forks(self._on_seen)
         self._isolation = worker.isolation
+        self._withheld: list[str] = []  # what green runs would lack
+        if self._isolation.can_examine:
+            watch_forks(self._report_obstacle)
+            self._withheld = worker.execution.start_context.capture(self._isolation.project.task_modules)
         self._names: set[str] = set()  # of the tasks that it has run
         start_context = StartContext()
         self._keeps_context = self._handoff.keeps_context or settings.worker.keep_context
@@ -203,7 +202,7 @@ class ChildWorker:
     def _wait_for_full_databases(self, worker: WorkController) -> None:
         """Let refused tasks wait, if the worker's green tasks may have taken the connections."""
         isolation = worker.isolation
-        if not isolation.in_worker:
+        if not isolation.modes.has_green_tasks:
             return
         if uses_django() and not registry.is_off("django"):
             retry_refused_connections(self._pause, isolation.pool_has_sessions)
@@ -223,10 +222,10 @@ class ChildWorker:
         """Run a job, and report its result."""
         request = self._make_request(job)
         if job.is_examined:
-            with self._examination(request.name):
+            with self._examiner.examining(request.name, is_warm=request.name in self._names):
                 self._cpu_wait = cpu_wait()
                 result = self._execute(job, request)
-            examined = self._examined(request.name)
+            examined = self._examined(job, request.name)
             examination = time.monotonic() - request.received_at - result.usage.total
             result = result._replace(usage=result.usage._replace(examination=examination), examined=examined)
         else:
@@ -271,18 +270,10 @@ class ChildWorker:
     def _cpu_time(self) -> float:
         return time.process_time() - self._cpu_at_start
 
-    def _examination(self, name: str) -> AbstractContextManager[None]:
-        """With ``auto``, only busy names are examined, so more runs will follow the slow first one."""
-        if name not in self._names and self._modes[name] == AUTO:
-            return self._examiner.preparing(name)
-        return self._examiner.examining(name, is_warm=name in self._names)
-
-    def _examined(self, name: str) -> Examined:
-        is_conclusive, hazards = self._examiner.result
-        history = self._examiner.history(name)
-        footprint = self._isolation.code.footprint_of(history.modules)
-        has_own_connection = history.uses_direct_connection and not has_pool(history.modules)
-        return Examined(is_conclusive, hazards, history.modules, footprint, history.read_names(), has_own_connection)
+    def _examined(self, job: Job, name: str) -> Examined:
+        for obstacle in find_obstacles(self._examiner.history(name), self._withheld):
+            self.send(ReportKind.OBSTACLE, (job.number, obstacle))
+        return Examined(*self._examiner.result)
 
     @cached_property
     def _examiner(self) -> Examiner:
@@ -315,9 +306,9 @@ class ChildWorker:
                 self.send(ReportKind.RESUMED, began - run.limits_started_at)
                 run.limits_started_at += seconds
 
-    def _on_seen(self, cause: str) -> None:
+    def _report_obstacle(self, obstacle: str) -> None:
         if self._current is not None:
-            self._current.report_seen(cause)
+            self._current.report_obstacle(obstacle)
 
     def _report_stack(self, thread: int) -> None:
         """Tell the worker where a long task is. A signal would cut its system calls short, and wait for C code."""
@@ -408,7 +399,7 @@ class ChildRun:
         self._child = child
         self._has_limits = job.has_limits
         self.limits_started_at: float | None = None  # while the worker keeps time limits for it
-        self._seen: set[str] = set()
+        self._obstacles: set[str] = set()
         self._interruptible = False
         self._pid = os.getpid()
 
@@ -448,12 +439,12 @@ class ChildRun:
             with suppress(ConnectionError):  # the worker has died, which must not change the task's call
                 self._child.send(ReportKind.OBSERVED, (self.number, seen))
 
-    def report_seen(self, cause: str) -> None:
-        """Tell the worker, once, that the task has forked or used gevent, for example."""
-        if os.getpid() == self._pid and cause not in self._seen:
-            self._seen.add(cause)
+    def report_obstacle(self, obstacle: str) -> None:
+        """Tell the worker, once, why the task could not run green."""
+        if os.getpid() == self._pid and obstacle not in self._obstacles:
+            self._obstacles.add(obstacle)
             with suppress(ConnectionError):  # as in ``observe``
-                self._child.send(ReportKind.SEEN, (self.number, cause))
+                self._child.send(ReportKind.OBSTACLE, (self.number, obstacle))
 
     def start_body(self) -> ChildRun:
         """Have the worker start the time limits."""

@@ -31,7 +31,6 @@ from greenworker.execution.request import Request, Stage
 from greenworker.execution.running import RunningTasks
 from greenworker.green.backends import get_backend
 from greenworker.green.base import Backend
-from greenworker.integrations.drivers.contention import Contention
 from greenworker.isolation.children.fork_server import ForkServer
 from greenworker.middleware.metrics import TaskMetrics
 from greenworker.middleware.start_context import StartContext
@@ -201,9 +200,9 @@ class WorkController:
         worker_init.send(self)
         self.baseline = baseline_of(settings)
         may_fork = make_fork_server is not None
-        self.isolation = Isolation(app, settings, self.baseline, self.ledger, self.restart, may_fork=may_fork)
+        self.isolation = Isolation(app, settings, self.baseline, self.restart, may_fork=may_fork)
         self.settings = self.isolation.settings
-        if make_fork_server is not None and self.isolation.needs_server:
+        if make_fork_server is not None and self.isolation.modes.has_children:
             self.isolation.server = make_fork_server(self)
         self._build()
         self.guardian = Guardian(self.backend, self._grace_period)
@@ -226,38 +225,18 @@ class WorkController:
 
     def _build(self) -> None:
         """Create the steps, start the fork server, and prepare this process for tasks."""
-        self._has_initialized_process = False
         if self.isolation.server is None:
-            self._init_process()
+            worker_process_init.send(self.hostname)
             self.blueprint.apply(self)
         else:  # as in Celery, children see what steps do when they are created, but no other process's initialization
             self.blueprint.apply(self)
             tasks = [getattr(task, "celery", task) for task in self.app.tasks.values()]
             self.execution.start_context.survey_modules([task.__module__ for task in tasks])
             self.isolation.server.start()
-            Contention.max_children = lambda: int(self.isolation.info()["max_children"])
-            if self.isolation.has_green_tasks:
-                self._init_process()
+            if self.isolation.modes.has_green_tasks:
+                worker_process_init.send(self.hostname)
         self.execution.start_observing()
-        if self._has_initialized_process:
-            self.execution.prepare_project()
-
-    def _init_process(self) -> None:
-        self._has_initialized_process = True
-        try:
-            worker_process_init.send(self.hostname)
-        except SystemExit as exc:  # in prefork, that ends only a child
-            self.isolation.on_init_failed(exc)
-            if self.isolation.has_green_tasks:
-                raise
-
-    def prepare_for_green_tasks(self) -> None:
-        """Prepare this process for the names that may go green later, unless worker_process_init loads a model.
-
-        Call before consuming, in the thread that has imported the project. The first child must have shown its size.
-        """
-        if not self._has_initialized_process and self.isolation.may_get_green_tasks():
-            self._init_process()
+        if self.isolation.modes.has_green_tasks:
             self.execution.prepare_project()
 
     def run(self) -> int:
@@ -371,7 +350,7 @@ class WorkController:
             self.blueprint.stop(self)
             if self.shutdown.begun:
                 logger.info("Stopped; all running tasks finished")
-        if self._has_initialized_process:
+        if self.isolation.modes.has_green_tasks:
             worker_process_shutdown.send(self.hostname, pid=os.getpid(), exitcode=0)
         worker_shutdown.send(self)
         if self.guardian.has_deadline:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from kombu.clocks import LamportClock
 
 from greenworker.app.limits import limits_of
-from greenworker.app.services import failed_store, learned_entries, open_broadcasts, start_log
+from greenworker.app.services import failed_store, open_broadcasts, start_log
 from greenworker.app.task_sections import fixed_time_limits, has_history, prepare_tasks
 from greenworker.base.resources import available_bytes
 from greenworker.broker.dead_letters import DeadLetters
@@ -56,17 +56,16 @@ from greenworker.scheduling.gates.base import Divert, Gate
 from greenworker.scheduling.gates.concurrency import ConcurrencyGate
 from greenworker.scheduling.gates.database import DatabaseGate
 from greenworker.scheduling.gates.limiter import LastCheck
+from greenworker.scheduling.gates.one_at_a_time import OneAtATimeGate
 from greenworker.scheduling.gates.quarantine import PoisonDetector
 from greenworker.scheduling.gates.rate import RateGate
 from greenworker.scheduling.gates.task_controls import TaskControls
 from greenworker.scheduling.scheduler import Scheduler
-from greenworker.scheduling.stats import Statistics, TaskStats
+from greenworker.scheduling.stats import TaskStats
 from greenworker.settings import Settings
 from greenworker.settings.baseline import has_fixed_concurrency
 from greenworker.settings.state import state_directory
 from greenworker.worker.failure_keeper import FailureKeeper
-from greenworker.worker.learned_limits import LearnedLimits
-from greenworker.worker.learned_store import LearnedStore
 from greenworker.worker.limits import WorkerLimits
 from greenworker.worker.recovery import Recovery, inflight_key
 from greenworker.worker.scheduling import make_pacer, make_statistics, queue_order
@@ -143,17 +142,13 @@ class Execution:
             run_in_slot=self._run_in_slot,
             on_deaths=self._refresh_prefetch,
         )
-        project_path = app.project.name if app.project else None
-        self.learned_store = LearnedStore(partial(learned_entries, worker.settings, app.name, project_path))
-        self._statistics = make_statistics(worker, self._is_limited)
+        self._statistics = make_statistics(worker, self._is_limited, self.limits.scheduler_lock)
         self.database_gate = self._make_database_gate()
         self.children = worker.isolation.make_gate(
             engine=worker.engine,
             pool=worker.pool,
             statistics=self._statistics,
             timer=worker.timer,
-            key=inflight_key(worker),
-            store=self.learned_store,
             send_event=self.events.send,
         )
         runner = HookRunner(worker.timer, self.coroutines, limits=worker.capabilities.limits)
@@ -169,7 +164,6 @@ class Execution:
             lambda: worker.consumer.source,
             on_acked=self._on_acked,
         )
-        self.learned_limits = _learned_limits(worker, self._statistics, self.learned_store)
         executor = self._make_executor()
         self._recovery = Recovery(worker, executor, self._settler, self.replacer)
         scheduler = self._make_scheduler(executor)
@@ -190,14 +184,12 @@ class Execution:
             paused=self.task_controls.paused,
             set_aside_paused=self.task_controls.set_aside,
             fair=self.fair,
-            learned_verdicts=worker.isolation.learned_verdicts,
-            adopt_verdicts=worker.isolation.adopt_verdicts,
         )
 
     def start_observing(self) -> None:
         """Install the hooks, also if only children run tasks: they tell which parts of a run's time are known."""
         settings = self._worker.settings.worker
-        if settings.observe_calls and (self._worker.capabilities.green or settings.time_breakdown):
+        if settings.observe_calls:
             registry.observe_calls()
         if settings.time_breakdown:
             registry.time_queries()
@@ -225,7 +217,6 @@ class Execution:
 
     def connected(self) -> None:
         """Prepare for a new connection, just before the consumer loop runs on it."""
-        self.learned_store.catch_up()
         self.early_acks.record_session()
         self.recover()
         if not self._worker.handover.is_standby:
@@ -249,6 +240,8 @@ class Execution:
         yield self.poison_detector  # a quarantined task may wait long, and must hold nothing
         if worker.settings.worker.has_auto_concurrency and worker.capabilities.green:
             yield ConcurrencyGate(self._statistics, partial(worker.ledger.at, Stage.RUNNING), self._bring_forward)
+        if names := {task.name for task in self.app.tasks.values() if task.runs_one_at_a_time}:
+            yield OneAtATimeGate(names, self._is_limited)
         if self.database_gate is not None:
             yield self.database_gate
         yield from self.limits.limiters
@@ -274,13 +267,12 @@ class Execution:
         yield from self.limits.limiters
         if self.children is not None:
             yield self.children
-            yield self.children.placement
+            yield self.children.examinations
         if worker.isolation.watch is not None:
             yield worker.isolation.watch
         if self.limits.calls is not None:
             yield UniqueLocks(self.limits.calls, worker.clock)  # unlocks before anything reports the task as done
-        if worker.capabilities.green:
-            yield self._statistics
+        yield self._statistics
         yield TaskEvents(self.events)
         yield self.history
         if self.history_writer is not None:
@@ -334,7 +326,7 @@ class Execution:
             on_overdue=self.running.settle_overdue,
             on_stuck=self._release_permit,
             limits=worker.capabilities.limits,
-            ack_early=self.early_acks.ack if self.children is None else self._ack_early,
+            ack_early=self.early_acks.ack,
             postpone=self._postpone,
         )
 
@@ -415,11 +407,6 @@ class Execution:
     def _on_acked(self) -> None:
         self.tasks.scheduler.on_acked()
 
-    def _ack_early(self, request: Request) -> None:
-        assert self.children is not None
-        self.early_acks.ack(request)
-        self.children.after_early_ack(request)
-
     def _refresh_prefetch(self) -> None:
         self.tasks.dispatcher.refresh_prefetch()
 
@@ -462,7 +449,6 @@ def _prepare_project(worker: WorkController, context: StartContext) -> None:
         registry.install("django_cache")
     withheld = context.capture([task.__module__ for task in tasks], alone=worker.settings.worker.pool == "solo")
     if withheld:
-        worker.isolation.on_withheld(withheld)
         logger.warning(
             "Tasks will not see %s, set at startup: only plain data is copied to each task, because concurrent tasks "
             "cannot share a connection or session. Create it in the task, or set isolation = process",
@@ -473,21 +459,6 @@ def _prepare_project(worker: WorkController, context: StartContext) -> None:
 def _task_costs(worker: WorkController) -> TaskCosts:
     switch_timer = SwitchTimer(worker.backend) if worker.settings.worker.time_breakdown else None
     return TaskCosts(switch_timer, worker.timer)
-
-
-def _learned_limits(worker: WorkController, statistics: Statistics, store: LearnedStore) -> LearnedLimits | None:
-    if not statistics.policy.is_limiting:
-        return None
-    return LearnedLimits(
-        state_directory(worker.settings),
-        inflight_key(worker),
-        statistics.policy,
-        worker.timer,
-        worker.clock,
-        processes=worker.settings.worker.processes or 1,
-        store=store,
-        count_nodes=lambda: worker.consumer.cluster.members.count,
-    )
 
 
 def _prefetch_bytes(settings: Settings) -> int:

@@ -1,4 +1,4 @@
-"""Sets up a worker's child processes: which tasks may use them, and how many there may be."""
+"""Sets up a worker's child processes, and reports where its tasks run and what has been found in them."""
 
 from __future__ import annotations
 
@@ -8,128 +8,85 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
-from functools import cached_property, partial
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from greenworker.app.app import App
-from greenworker.app.limits import limits_of
+from greenworker.app.limits import BUILTIN_PREFIX
 from greenworker.base.clock import Timer
-from greenworker.base.resources import cpu_count, cpu_limit, default_memory_budget
+from greenworker.base.resources import cpu_count, default_memory_budget
 from greenworker.base.shared_flag import SharedFlag
 from greenworker.base.shared_times import SharedTimes
 from greenworker.base.tree_memory import TreeMemory
 from greenworker.control.node import Children
-from greenworker.control.vitals import project_line
 from greenworker.diagnosis.facts import TaskFacts
 from greenworker.diagnosis.vitals import StateFinding
 from greenworker.errors import GreenworkerError
-from greenworker.execution.ledger import Ledger
-from greenworker.execution.request import Request, Stage
 from greenworker.execution.shared_state import WORKING_DIRECTORY, SharedState
-from greenworker.green.backends import get_backend
-from greenworker.green.direct_use import watch_direct_use
-from greenworker.integrations.django.release import uses_django
 from greenworker.isolation.children.allowance import ChildAllowance
 from greenworker.isolation.children.fork_server import ForkServer
-from greenworker.isolation.children.plan import has_child_per_slot, plan_children
-from greenworker.isolation.placement.choices import globals_versions
-from greenworker.isolation.placement.decisions import Setup
-from greenworker.isolation.placement.footprints import RunningCode
-from greenworker.isolation.placement.modes import first_verdict, has_own_isolation, isolation_modes
-from greenworker.isolation.placement.task_code import CallGraph, code_version, task_version
-from greenworker.isolation.placement.verdict_file import VerdictFile, from_rows
-from greenworker.isolation.placement.verdicts import Cause, Verdict
+from greenworker.isolation.children.plan import plan_children
+from greenworker.isolation.modes import FOR_PREFORK, Modes, name_ini_lines
 from greenworker.pool.base import Pool
 from greenworker.scheduling.stats import Statistics
-from greenworker.settings.baseline import Baseline, has_fixed_concurrency, has_one_slot
-from greenworker.settings.kinds import AutoSlots
+from greenworker.scheduling.waits import CHILD, SLOT
+from greenworker.settings.baseline import Baseline, has_default_concurrency, has_fixed_concurrency, has_one_slot
 from greenworker.settings.model import Settings
-from greenworker.settings.named import AUTO, GREEN, PROCESS
-from greenworker.settings.state import state_directory
+from greenworker.settings.named import GREEN, PROCESS
 from greenworker.sharing.hazards import Hazard, is_cleared
 from greenworker.sharing.source import ProjectCode
-from greenworker.watchdog.loop_monitor import locations
 from greenworker.worker.engine import Engine
-from greenworker.worker.learned_store import LearnedStore
 
-if TYPE_CHECKING:  # imported where they are used, because a worker with only green tasks needs none of them
-    from greenworker.isolation.children.limits import ChildLimits
+if TYPE_CHECKING:  # imported where they are used, because most workers with only green tasks need none of them
+    from greenworker.isolation.advice.refreshes import Refresh
+    from greenworker.isolation.advice.state_watch import WorkerWatch
     from greenworker.isolation.children.process import ChildProcess
-    from greenworker.isolation.placement.evidence import Placement
-    from greenworker.isolation.placement.profiles import Profile
-    from greenworker.isolation.placement.state_watch import WorkerWatch
-    from greenworker.isolation.placement.table import VerdictTable
     from greenworker.scheduling.gates.child import ChildGate
 
 logger = logging.getLogger(__name__)
 
-TOPIC = "verdicts"  # in the LearnedStore
 KEPT_CHILDREN = 1  # beside green tasks
-MIN_SPREAD_CPUS = 1.5  # with a smaller quota, children would mostly get the event loop throttled
-UNSEEN = (Cause.NEW, Cause.BEGINS_GREEN, Cause.RUNS_OTHER_TASKS)  # not worth listing until the name has run
-# The maps by task name in ``inspect isolation --json``, and the field of TaskFacts that each has
-RELEASED_MAPS = {
-    "tasks": "reason",
-    "hangs": "hangs_at",
-    "typical_runs": "typical_run",
-    **{key: key for key in ("outlook", "cpu_seconds", "wait_seconds", "child_runs", "refreshes")},
-}
+CONNECTION_SHARE = 0.75  # of [worker] database_connections that children may take from green tasks by default
 
 
 class Isolation:
-    """The isolation of each task, in ``modes``. ``in_worker`` is False if every task runs in a child.
-
-    ``settings`` are the worker's, with one slot per child if that is all it needs, so that it prefetches less.
-    """
+    """``settings`` are the worker's, with as many slots as its children need."""
 
     def __init__(
-        self,
-        app: App,
-        settings: Settings,
-        baseline: Baseline,
-        ledger: Ledger,
-        restart: Callable[[], None],
-        *,
-        may_fork: bool,
+        self, app: App, settings: Settings, baseline: Baseline, restart: Callable[[], None], *, may_fork: bool
     ) -> None:
         """Without ``may_fork``, all tasks run in the worker."""
-        self.modes = isolation_modes(app) if may_fork else {}
-        self.in_worker = set(self.modes.values()) != {PROCESS} or _has_batches(app)
-        self.needs_server = bool(set(self.modes.values()) - {GREEN})
+        self.modes = modes = Modes(app, may_fork=may_fork)
         self.server: ForkServer | None = None  # set by the controller
         self.pool_has_sessions = SharedFlag()  # written by the pool of Django's connections, and read by children
         self.database_times = SharedTimes()  # written and read by each process's RefusalGuard
-        self._baseline = baseline
-        self._starts_in_children = baseline.is_prefork and AUTO in self.modes.values()
-        # Projects assign GPUs and ports by the index, so children get the ones that they would have in prefork.
-        children_come_first = baseline.is_prefork and self.needs_server and settings.task.isolation != GREEN
-        self.own_index = baseline.processes if children_come_first else 0
-        self._has_child_per_slot = has_child_per_slot(settings, baseline)
-        self._plan = plan_children(
-            settings,
-            baseline,
-            cores=cpu_count(),
-            uses_django=uses_django(),
-            starts_in_children=self._starts_in_children,
-        )
-        if not self.in_worker and not has_fixed_concurrency(settings):
-            slots = self._plan.most
-            if isinstance(settings.worker.concurrency, AutoSlots) and settings.worker.children is None:
-                slots = AutoSlots(slots)
-            elif settings.worker.children is None:  # the threads pool has a smaller default
-                slots = min(slots, settings.worker.concurrency)
-            settings = replace(settings, worker=replace(settings.worker, concurrency=slots))
-        self.settings = settings
-        self._app = app
-        self._ledger = ledger
-        self._restart = restart
-        self._gate: ChildGate | None = None
-        self._refreshes: dict[str, str] | None = None  # by the task that writes; see ``advice``
-        self._can_read_code = True  # see ``_check_readers``
         self.project = ProjectCode(getattr(task, "celery", task).__module__ for task in app.tasks.values())
-        self._shared_state: SharedState | None = None  # ``make_gate`` sets this and the next two
-        self._table: VerdictTable | None = None
         self.watch: WorkerWatch | None = None
+        self._app = app
+        self._baseline = baseline
+        self._restart = restart
+        self._is_default_green = modes.default.isolation == GREEN
+        # Projects assign GPUs and ports by the index, so children get the ones that they would have in prefork.
+        children_come_first = baseline.is_prefork and modes.has_children and not self._is_default_green
+        self.own_index = baseline.processes if children_come_first else 0
+        is_for_green = self._is_default_green and modes.has_green_tasks
+        self._plan = plan_children(settings, cores=cpu_count(), is_default_green=is_for_green)
+        self.settings = self._with_slots_for_children(settings)
+        self._gate: ChildGate | None = None
+        self._shared_state: SharedState | None = None  # ``make_gate`` sets this and the next
+        self._statistics: Statistics | None = None
+
+    def _with_slots_for_children(self, settings: Settings) -> Settings:
+        """Give each child a slot, unless the operator has set the slots. Without green tasks, more are of no use."""
+        if has_fixed_concurrency(settings) and not has_default_concurrency(settings):
+            return settings
+        if not self.modes.has_green_tasks:
+            slots = self._plan.most
+        elif self.modes.has_children and not self._is_default_green:
+            slots = max(settings.worker.concurrency, self._plan.most)
+        else:
+            return settings
+        return replace(settings, worker=replace(settings.worker, concurrency=slots))
 
     def make_gate(
         self,
@@ -138,162 +95,127 @@ class Isolation:
         pool: Pool,
         statistics: Statistics,
         timer: Timer,
-        key: str,
-        store: LearnedStore,
         send_event: Callable[[str, Mapping[str, Any]], object],
     ) -> ChildGate | None:
-        """Create the gate, or return None if all tasks are green. Workers with one ``key`` share their files."""
-        self._shared_state = SharedState(self.project, timer, self._on_conflict, self._move, self._is_cleared)
-        if self.server is not None or self.settings.celery_pool is not None:
-            self._check_readers()
+        """Create the gate, or return None if all tasks are green."""
+        self._statistics = statistics
+        self._shared_state = SharedState(self.project, timer, self._is_cleared, self._how_to_move)
+        if self._watches_green_runs():
+            from greenworker.isolation.advice.state_watch import WorkerWatch
+
+            self.watch = WorkerWatch(self.project, self._shared_state.report)
         if self.server is None:
             return None
+        from greenworker.isolation.advice.examinations import Examinations
         from greenworker.isolation.children.pool import ChildPool
         from greenworker.isolation.children.process import ChildServices
-        from greenworker.isolation.placement.state_watch import WorkerWatch
         from greenworker.scheduling.gates.child import ChildGate
 
+        self._warn_of_split_refreshes()
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
-        if self.settings.celery_pool is not None and self.settings.worker.watch_shared_state and self._can_read_code:
-            self.watch = WorkerWatch(self.project, self._shared_state.report)
-        self._table = self._load_table(key, store, self._shared_state)
         services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event)
         self._gate = ChildGate(
-            pool=ChildPool(services, self.own_index if self.in_worker else None, self._is_kept),
-            placement=self._make_placement(self._table, self._shared_state, pool, timer),
-            statistics=statistics,
+            names=self.modes,
+            pool=ChildPool(services, self.own_index if self.modes.has_green_tasks else None, self._is_kept),
+            allowance=self._allowance(pool),
+            examinations=Examinations(self._plan.most, self._shared_state.report, can_examine=self.can_examine),
             timer=timer,
             restart=self._restart,
-            first_children=self._first_children,
+            first_children=self._first_children(),
         )
         return self._gate
 
-    def _check_readers(self) -> None:
-        """Stop relying on the readers of bytecode and frames if they do not understand this Python."""
-        from greenworker.isolation.placement.self_check import check_readers
+    # --- children ---------------------------------------------------------------------------------------------------
 
-        failure = check_readers()
-        if failure is None:
-            return
-        self._can_read_code = False
-        self._refreshes = {}
-        if self._starts_in_children:
-            consequence = "Tasks with isolation = auto stay in child processes"
+    def _allowance(self, pool: Pool) -> ChildAllowance:
+        plan, worker = self._plan, self.settings.worker
+        budget = worker.memory_budget or default_memory_budget()
+        if self.settings.worker_name:  # all named workers share one budget
+            memory = TreeMemory(os.getppid())
         else:
-            consequence = "State that green tasks share may go unnoticed"
-        logger.warning("%s. %s. Upgrade greenworker, or use an older Python", failure, consequence)
+            memory = TreeMemory(os.getpid())
+            budget = max(1, budget // (worker.processes or 1))
 
-    def _first_verdict(self, name: str, mode: str) -> Verdict:
-        if mode == AUTO and self._starts_in_children and not self._can_read_code:
-            return Verdict(Cause.UNKNOWN_PYTHON)
-        return first_verdict(self._app, name, mode)
+        def most() -> int:
+            return pool.size if plan.follows_slots else plan.most
+
+        return ChildAllowance(plan.assured, most, budget, self.child_count, memory)
+
+    def _first_children(self) -> int:
+        """Return how many children start with the worker. A new one's first task has to import and connect."""
+        if not self._baseline.is_prefork:
+            return 0
+        if self.modes.has_green_tasks:
+            return int(has_one_slot(self.settings))
+        autoscale = self.settings.worker.autoscale
+        return self._baseline.processes if autoscale is None else max(1, autoscale.minimum)
+
+    def _is_kept(self, child: ChildProcess) -> bool:
+        """Return whether an idle child stays. Prometheus may scrape each of the processes that prefork would have."""
+        assert self._gate is not None
+        if child.serves_port and child.index < self.own_index:
+            return True
+        if self.modes.has_green_tasks:
+            return self._baseline.is_prefork and self.child_count() <= KEPT_CHILDREN
+        return self.child_count() <= self._gate.allowance.children()  # which autoscaling and pool_shrink lower
+
+    def check_children(self) -> None:
+        """Raise GreenworkerError if all tasks run in children, and none can start."""
+        if self._gate is not None and not self.modes.has_green_tasks:
+            try:
+                self._gate.start_children(1)
+            except OSError as exc:
+                raise GreenworkerError(f"all its tasks need a child process, but none can start: {exc}") from exc
+
+    def child_connections(self) -> int:
+        """Return how many of ``database_connections`` the children take."""
+        worker = self.settings.worker
+        if worker.children is not None:
+            return self.child_count()
+        share = int(CONNECTION_SHARE * worker.database_connections) // (worker.processes or 1)
+        return min(self.child_count(), max(1, share))
+
+    def child_count(self) -> int:
+        """Return the number of child processes."""
+        return 0 if self._gate is None else len(self._gate.pool)
+
+    def children(self) -> Children:
+        """Return the child processes."""
+        if self._gate is None or self._statistics is None:
+            return Children([], 0, 0, None)
+        now = time.monotonic()
+        held = [stats for stats in list(self._statistics.by_name.values()) if stats.held_by(now) in (CHILD, SLOT)]
+        waiting = sum(stats.waiting for stats in held if stats.task.name in self.modes)
+        return Children(self._gate.pool.pids, self._gate.busy, waiting, self._gate.allowance.fitting)
+
+    def describe(self) -> str | None:
+        """Describe the children for the startup banner, if there can be any."""
+        if self.server is None:
+            return None
+        tasks = "all tasks"
+        if self.modes.has_green_tasks:
+            count = sum(name in self.modes for name in self._app.tasks if not name.startswith(BUILTIN_PREFIX))
+            tasks = f"{count} of the {self._app.tasks.own_count()} tasks"
+        return f"up to {min(self._plan.most, self.settings.worker.slots.maximum)} process(es), for {tasks}"
+
+    # --- advice -----------------------------------------------------------------------------------------------------
 
     @cached_property
-    def code(self) -> RunningCode:
-        return RunningCode(self.project, code_version(self.project))
-
-    def _load_table(self, key: str, store: LearnedStore, shared_state: SharedState) -> VerdictTable:
-        from greenworker.isolation.placement.refreshes import find_refreshes
-        from greenworker.isolation.placement.table import Project, VerdictTable
-
-        worker = self.settings.worker
-        tasks = {task.name: task for task in self._app.tasks.values()}
-        refreshes = []
-        versions = {}
-        if self._starts_in_children and worker.watch_shared_state and self._can_read_code:
-            found = find_refreshes(tasks, self.project)
-            refreshes = [each for each in found if not is_cleared(each.expression, worker.shared_places)]
-            versions = globals_versions(tasks, self.project)
-        project = Project(
-            self.code,
-            refreshes,
-            self._is_cleared,
-            version_of=lambda name: task_version(tasks[name]),
-            can_reach=CallGraph(tasks, self.project).can_reach,
-            globals_versions=versions,
-            may_grow=self._may_grow,
-        )
-        table = VerdictTable(
-            {name: self._first_verdict(name, mode) for name, mode in self.modes.items() if mode != GREEN},
-            Setup(self._baseline.is_prefork, can_examine=self.watch is not None),
-            project,
-            VerdictFile(state_directory(self.settings), key),
-            shared_state.hazards,
-            publish=partial(store.put, TOPIC),
-        )
-        table.load()
-        if AUTO in self.modes.values():
-            store.subscribe(TOPIC, table.adopt_stored)
-        return table
-
-    def _may_grow(self, name: str) -> bool:
-        if has_fixed_concurrency(self.settings):
+    def can_examine(self) -> bool:
+        """Whether this is a Celery project whose runs may be examined, on a Python that our readers understand."""
+        if self.settings.celery_pool is None or not self.settings.worker.watch_shared_state:
             return False
-        return limits_of(self._app.tasks[name]).max_running is None
+        from greenworker.isolation.advice.self_check import check_readers
 
-    @property
-    def _profiles(self) -> Mapping[str, Profile]:
-        return {} if self._table is None else self._table.profiles
+        failure = check_readers()
+        if failure is not None:
+            logger.warning("%s. Shared state may go unnoticed. Upgrade greenworker, or use an older Python", failure)
+        return failure is None
 
-    @property
-    def has_green_tasks(self) -> bool:
-        """Whether any task would run in the worker's own process at present."""
-        has_green_name = GREEN in self.modes.values() or any(each.is_green for each in self._profiles.values())
-        return has_green_name or self._table is None or _has_batches(self._app)
-
-    def may_get_green_tasks(self) -> bool:
-        """Decide whether to prepare this process for tasks. Call once, after the first children have started."""
-        if self.has_green_tasks:
-            return True
-        if self._gate is None or AUTO not in self.modes.values():
-            return False
-        if self._starts_in_children and not self._can_read_code:
-            return False
-        holding = self._gate.init_holds
-        if holding is None:  # it might hang here too
-            self._bar_all(Cause.INIT_FAILED, "the first child did not start")
-        elif holding:
-            table = self._gate.placement.table
-            table.setup = table.setup._replace(init_holds=holding)
-        return holding == ""
-
-    def on_init_failed(self, error: BaseException) -> None:
-        """Keep a prefork project's tasks out of this process, since a receiver of worker_process_init has failed."""
-        if self._gate is None or not self._starts_in_children:
-            return
-        self._gate.allows_extra = False  # the project may have no GPU or port for an index beyond prefork's
-        logger.warning(
-            "worker_process_init has raised %r in the worker's own process, whose index is %d. Tasks with isolation = "
-            "auto stay in child processes. To let them go green, fix its receiver and restart the worker",
-            error,
-            self.own_index,
-        )
-        cause = Cause.UNKNOWN_INDEX if isinstance(error, LookupError) else Cause.INIT_FAILED
-        self._bar_all(cause, type(error).__name__)
-
-    def _bar_all(self, cause: Cause, detail: str) -> None:
-        assert self._table is not None
-        self._table.announce()
-        for profile in self._profiles.values():
-            self._table.propose(profile, cause, detail)
-        self._table.unannounced.clear()  # an error has been logged, and a project may have hundreds of names
-
-    def on_withheld(self, values: Sequence[str]) -> None:
-        """Keep the names that use these thread-locals or context variables in children, if those have them."""
-        if self._gate is not None and self._baseline.is_prefork:
-            self._gate.placement.candidates.withheld = values
-            self.code.add_startup_values(values)
-            self._gate.placement.table.reconsider()
-
-    def learned_verdicts(self) -> dict[str, Any]:
-        """Return what this worker tells a new one."""
-        return {} if self._table is None else self._table.rows()
-
-    def adopt_verdicts(self, node: str, rows: Any) -> None:
-        """Take over the ``learned_verdicts`` of another worker."""
-        if self._table is not None:
-            self._table.adopt(from_rows(rows), f"learned from {node}")
-            self._table.announce()
+    def _watches_green_runs(self) -> bool:
+        """A project that only names its pool has always run its tasks side by side, and should pay for no watch."""
+        is_new_to_green = self._baseline.is_prefork or self.settings.task.begins_green or self.modes.has_children
+        return self.can_examine and self.modes.has_green_tasks and is_new_to_green
 
     def watch_green_runs(self) -> None:
         """Start looking for state that the tasks in the worker share."""
@@ -302,135 +224,51 @@ class Isolation:
         if self.watch is not None:
             self.watch.start()
 
-    def _on_conflict(self, request: Request, what: str) -> None:
-        if self._table is not None and request.name in self._profiles:
-            self._table.propose(self._profiles[request.name], Cause.SHARES, what)
-
-    def _move(self, hazard: Hazard) -> bool:
-        profile = self._profiles.get(hazard.task)
-        if self._table is None or profile is None or not self._table.counts(hazard):
-            return False
-        self._table.propose(profile, Cause.SHARES, hazard.evidence, hazard)
-        return not profile.is_green and self.modes[hazard.task] == AUTO
-
     def _is_cleared(self, hazard: Hazard) -> bool:
         worker = self.settings.worker
         is_watched = worker.watch_shared_state or hazard.expression.startswith(("os.environ", WORKING_DIRECTORY))
         return not is_watched or is_cleared(hazard.expression, worker.shared_places)
 
-    def _first_children(self) -> int:
-        if self._is_like_prefork:
-            return max(1, self._kept_children())
-        return int(self._baseline.is_prefork and self._has_child_per_slot and has_one_slot(self.settings))
+    @cached_property
+    def _refreshes(self) -> Sequence[Refresh]:
+        """Reading the code of all tasks takes a while, so a worker without children does it only on demand."""
+        from greenworker.isolation.advice.refreshes import find_refreshes
+        from greenworker.isolation.advice.self_check import check_readers
 
-    @property
-    def _is_like_prefork(self) -> bool:
-        """Whether all tasks run in children, whose number the flags mean as prefork's."""
-        has_preforks_number = self._starts_in_children or (self._baseline.is_prefork and self._has_child_per_slot)
-        return has_preforks_number and not self.has_green_tasks
+        if not (self.can_examine or check_readers() is None):
+            return ()
+        found = find_refreshes({task.name: task for task in self._app.tasks.values()}, self.project)
+        return [each for each in found if not is_cleared(each.expression, self.settings.worker.shared_places)]
 
-    def _kept_children(self) -> int:
-        """Return how many children outlast a lull, as in prefork: a new one's first task imports and connects."""
-        if not self._baseline.is_prefork:
-            return 0
-        autoscale = self.settings.worker.autoscale
-        in_prefork = self._baseline.processes if autoscale is None else autoscale.minimum
-        if self._is_like_prefork:
-            return in_prefork
-        uses_children = any(each.starts and not each.is_green for each in self._profiles.values())
-        if self.has_green_tasks and not uses_children:
-            return 0
-        return min(in_prefork, KEPT_CHILDREN)
+    def _warn_of_split_refreshes(self) -> None:
+        refreshes = self._refreshes if self.can_examine else ()
+        split = {each.writer: each for each in refreshes if (each.writer in self.modes) != (each.reader in self.modes)}
+        for refresh in split.values():
+            logger.warning(
+                "Task %s. Only one of them runs green, so the change never reaches the other. Give both the same "
+                "isolation",
+                refresh.text,
+            )
 
-    def _is_kept(self, child: ChildProcess) -> bool:
-        """Return whether an idle child stays. Prometheus may scrape each of the processes that prefork would have."""
-        if child.serves_port and child.index < self.own_index:
-            return True
-        if self._gate is None or self._gate.examiners.is_spent(child):
-            return False
-        return self.child_count() <= self._kept_children()
+    def _how_to_move(self, task: str) -> str | None:
+        if task in self.modes:
+            return None
+        return f"To run it in child processes, {name_ini_lines(task, PROCESS)}"
 
-    def _make_placement(self, table: VerdictTable, shared_state: SharedState, pool: Pool, timer: Timer) -> Placement:
-        from greenworker.isolation.placement.candidates import Candidates
-        from greenworker.isolation.placement.evidence import Placement
-        from greenworker.isolation.placement.leaks import LeakGuard
-        from greenworker.isolation.placement.saturation import Saturation
+    def advice(self, task: str) -> str:
+        """Return a sentence for the warning that ``task`` has blocked the event loop, or "" if there is no advice."""
+        if task not in self._app.tasks or task in self.modes:
+            return ""
+        for refresh in self._refreshes:
+            if refresh.writer == task:
+                return f". {refresh.text}, so keep it in the worker, and split its work into shorter steps"
+        move = name_ini_lines(task, PROCESS)
+        return f". Unless it fills a cache in memory for other tasks, run it in child processes: {move}"
 
-        worker = self.settings.worker
-        limits = self._limits(pool)
-        leaks = saturation = None
-        if (worker.max_memory_per_child or worker.max_tasks_per_child) and AUTO in self.modes.values():
-            max_bytes = (worker.max_memory_per_child or 0) * 1024
-            leaks = LeakGuard(table, max_bytes, _memory_budget(self.settings), self._restart)
-        has_more_cores = cpu_limit() / (worker.processes or 1) >= MIN_SPREAD_CPUS
-        backend = get_backend(worker.pool)
-        if has_more_cores and AUTO in self.modes.values() and backend.green:
-            cpus = limits.cpus or cpu_count()
-            children = limits.baseline if limits.keeps_to_baseline else max(limits.baseline, cpus + 1)
-            saturation = Saturation(table.profiles, children, cpus, time.monotonic())
-        return Placement(
-            limits=limits,
-            table=table,
-            candidates=Candidates(table, limits.baseline, shared_state.report, is_patched=backend.green),
-            saturation=saturation,
-            backend=backend,
-            timer=timer,
-            running=partial(self._ledger.at, Stage.RUNNING),
-            locate=lambda request: project_line(locations(request)),
-            leaks=leaks,
-            watch_gevent_use=self.watch_gevent_use,
-        )
-
-    def _limits(self, pool: Pool) -> ChildLimits:
-        from greenworker.isolation.children.limits import ChildLimits
-        from greenworker.isolation.children.sizes import ChildSizes
-
-        plan = self._plan
-        allowance = None if plan.assured is None else self._allowance(plan.assured)
-
-        def children() -> int:
-            if allowance is not None:
-                return allowance.children()
-            return pool.size if plan.follows_slots else plan.most
-
-        # A real project's child takes 50 MiB or more, and a host that ran prefork may not have that to spare.
-        watches_sizes = self._baseline.is_prefork and plan.computing is not None
-        sizes = ChildSizes(plan.baseline) if watches_sizes else None
-        return ChildLimits(children, plan.computing, allowance, plan.baseline, sizes, plan.keeps_to_baseline)
-
-    def _allowance(self, assured: int) -> ChildAllowance:
-        memory = TreeMemory(os.getpid())
-        budget = _memory_budget(self.settings)
-        if self.settings.worker_name:  # all named workers share one budget
-            memory = TreeMemory(os.getppid())
-            budget = self.settings.worker.memory_budget or default_memory_budget()
-        return ChildAllowance(assured, self._plan.most, budget, self.child_count, memory)
-
-    def watch_gevent_use(self, notify: Callable[[], None]) -> None:
-        """Call ``notify`` whenever the project's code uses gevent or eventlet in this process, if that matters."""
-        if AUTO in self.modes.values():
-            watch_direct_use(self.settings.worker.pool, self.project.task_modules, notify)
-
-    def child_connections(self) -> int:
-        """Return how many of ``database_connections`` the children take."""
-        return min(self.child_count(), self._plan.shared_connections or self.child_count())
-
-    def child_count(self) -> int:
-        """Return the number of child processes."""
-        return 0 if self._gate is None else self._gate.child_count()
-
-    def children(self) -> Children:
-        """Return the child processes."""
-        if self._gate is None:
-            return Children([], 0, 0, None)
-        allowance = self._gate.placement.limits.allowance
-        gate = self._gate.info()
-        return Children(
-            gate["children"], gate["busy"], gate["waiting"], None if allowance is None else allowance.fitting
-        )
+    # --- reports ----------------------------------------------------------------------------------------------------
 
     def shared_state(self) -> list[StateFinding]:
-        """Return the findings of the examination."""
+        """Return the findings of the examination and of the watch."""
         hazards = [] if self._shared_state is None else self._shared_state.hazards.all()
         return [
             StateFinding(
@@ -440,151 +278,80 @@ class Isolation:
                 fix=each.cure,
                 is_firm=each.is_firm,
                 needs_restart=each.needs_restart,
-                is_isolated=self.modes.get(each.task) == PROCESS and has_own_isolation(self._app, each.task),
+                is_green=each.task not in self.modes,
+                is_isolated=each.task in self.modes and self.modes.of(each.task).is_own,
             )
             for each in hazards
         ]
 
-    def tasks(self) -> dict[str, TaskFacts]:
-        """Return the task names of which something is known: where each runs, and what has been found in it."""
+    def tasks(self, names: Sequence[str]) -> dict[str, TaskFacts]:
+        """Return where these task names run, and what has been found in them."""
         watched = Counter() if self.watch is None else self.watch.runs()
         shares: dict[str, dict[str, bool]] = defaultdict(dict)
         for each in self.shared_state():
             shares[each.task][each.expression] = each.is_firm
-        refreshes = self._refreshes or {}
-        listed = {name: each for name, each in self._profiles.items() if _is_worth_listing(each)}
+        refreshes = {each.writer: each.text for each in vars(self).get("_refreshes", ())}
         tasks = {}
-        for name in dict.fromkeys([*listed, *watched, *shares, *refreshes]):
-            facts = TaskFacts(watched_runs=watched[name], shares=shares[name], refreshes=refreshes.get(name))
-            tasks[name] = self._with_verdict(facts, listed[name]) if name in listed else facts
+        for name in names:
+            mode = self.modes.of(name)
+            facts = TaskFacts(
+                isolation=mode.isolation,
+                has_own_isolation=mode.is_own,
+                in_children=mode.isolation == PROCESS,
+                is_in_children_by_default=mode == FOR_PREFORK,
+                watched_runs=watched[name] or None,
+                shares=shares[name],
+                refreshes=refreshes.get(name),
+            )
+            tasks[name] = self._with_child_runs(name, facts) if facts.in_children else facts
         return tasks
 
-    def _with_verdict(self, facts: TaskFacts, profile: Profile) -> TaskFacts:
-        assert self._gate is not None
-        candidates = self._gate.placement.candidates
-        verdict = profile.verdict
-        typical = profile.typical_run
-        facts = replace(
-            facts,
-            place=verdict.place.value,
-            cause=verdict.cause.value,
-            place_reason=candidates.reason(profile),
-            retry_at=verdict.retry_at,
-            uses_gevent=verdict.cause is Cause.USES_GEVENT,
-            hangs_at=None if profile.hang is None else profile.hang.line,
-            watched_runs=0 if self.watch is None else (facts.watched_runs or 0) + profile.examination.passed,
-            typical_run=[typical.cpu, typical.waited] if typical.cpu else None,
-        )
-        if profile.is_green:
+    def _with_child_runs(self, name: str, facts: TaskFacts) -> TaskFacts:
+        from greenworker.isolation.advice.task_code import process_use
+
+        if self._gate is None:
             return facts
-        runs = profile.in_children
-        facts = replace(
+        examinations = self._gate.examinations
+        profile = examinations.profiles.get(name)
+        if profile is None:
+            return replace(facts, watched_runs=0 if self.can_examine else None)
+        obstacles = sorted(profile.obstacles.copy())
+        if self.can_examine:
+            if starter := process_use(self._app.tasks[name]):
+                obstacles.append(f"its code uses {starter}")
+            obstacles += self._refresh_obstacles(name)
+        runs = profile.runs
+        return replace(
             facts,
-            in_children=True,
-            reason=facts.place_reason,
-            child_runs=runs.started,
-            examined_runs=profile.examination.progress,
-            computes=candidates.computes(profile),
+            watched_runs=profile.examination.passed if self.can_examine else None,
+            is_examined=profile.examination.is_complete,
+            obstacles=obstacles,
+            typical_run=[runs.cpu, runs.waited] if runs.cpu else None,
+            computes=examinations.computes(profile),
         )
-        if not runs.cpu:
-            return facts
-        outlook = candidates.outlook(profile).value if self.modes[profile.name] == PROCESS else None
-        return replace(facts, cpu_seconds=round(runs.cpu, 4), wait_seconds=round(runs.waited, 4), outlook=outlook)
+
+    def _refresh_obstacles(self, name: str) -> list[str]:
+        for each in self._refreshes:
+            if name in (each.writer, each.reader) and each.writer in self.modes and each.reader in self.modes:
+                return [f"{each.text}, so they have to stay together"]
+        return []
 
     def info(self) -> dict[str, Any]:
-        """Return the same as the methods above, in the released format of ``inspect isolation --json``."""
+        """Return the reply to ``inspect isolation``. ``tasks`` and ``green_tasks`` have the reason for each name."""
         children = self.children()
-        tasks = self.tasks()
-        by_field = {
-            key: {name: getattr(task, field) for name, task in tasks.items() if getattr(task, field) is not None}
-            for key, field in RELEASED_MAPS.items()
-        }
-        placed = {name: task for name, task in tasks.items() if task.place is not None}
+        reasons: dict[str, dict[str, str]] = {PROCESS: {}, GREEN: {}}
+        used = {} if self._statistics is None else self._statistics.by_name
+        for name, mode in self.modes.by_name.items():
+            if name in used or not name.startswith(BUILTIN_PREFIX):
+                reasons[mode.isolation][name] = mode.reason
+        most = 0 if self._gate is None else self._gate.allowance.final
         return {
-            **by_field,
-            **self._child_numbers(),
+            "tasks": reasons[PROCESS],
+            "green_tasks": reasons[GREEN],
             "children": children.pids,
+            "max_children": min(most, self.settings.worker.slots.maximum) if not self._plan.follows_slots else most,
             "busy": children.busy,
             "waiting": children.waiting,
             "fitting_children": children.fitting,
-            "computing": [name for name, task in tasks.items() if task.computes],
-            "use_gevent": [name for name, task in tasks.items() if task.uses_gevent],
-            "examined_runs": {name: task.examined_runs for name, task in tasks.items() if task.in_children},
-            "watched_runs": {name: task.watched_runs for name, task in tasks.items() if task.watched_runs},
-            "verdicts": {
-                name: self._profiles[name].verdict.describe() | {"reason": task.place_reason}
-                for name, task in placed.items()
-            },
             "shared_state": [asdict(each) for each in self.shared_state()],
         }
-
-    def _child_numbers(self) -> dict[str, int]:
-        """Return how many children there may be. Beyond ``usual_children``, they are for names that have none."""
-        if self._gate is None:
-            return {"max_children": 0, "usual_children": 0}
-        limits = self._gate.placement.limits
-        total = limits.children() if limits.allowance is None else limits.allowance.final
-        total = min(total, self.settings.worker.slots.maximum) if limits.cpus is not None else total
-        if not limits.keeps_to_baseline or PROCESS in self.modes.values():
-            return {"max_children": total, "usual_children": total}
-        return {
-            "max_children": min(total, limits.baseline + self._gate.extra_children),
-            "usual_children": min(total, limits.baseline),
-        }
-
-    def check_children(self) -> None:
-        """Raise GreenworkerError if all tasks run in children, and none can start."""
-        if self._gate is not None and not self.has_green_tasks:
-            try:
-                self._gate.start_children(1)
-            except OSError as exc:
-                raise GreenworkerError(f"all its tasks need a child process, but none can start: {exc}") from exc
-
-    def advice(self, task: str) -> str:
-        """Return a sentence for the warning that ``task`` has blocked the event loop, or "" if there is no advice."""
-        profile = self._profiles.get(task)
-        if profile is not None and profile.verdict.cause is Cause.USES_GEVENT:
-            return ". It stays in the worker because it uses gevent or eventlet; isolation = process overrules that"
-        if self.modes.get(task) != GREEN:
-            return ""
-        if self._refreshes is None:  # only now, because it reads the code of all tasks
-            from greenworker.isolation.placement.refreshes import find_refreshes
-
-            found = find_refreshes({each.name: each for each in self._app.tasks.values()}, self.project)
-            self._refreshes = {each.writer: each.text for each in found}
-        if task in self._refreshes:
-            return f". {self._refreshes[task]}, so keep it in the worker, and split its work into shorter steps"
-        return (
-            ". Unless it fills a cache in memory for other tasks, run it in a child process: set isolation = process "
-            "(or auto) in its options or in [task PATTERN]"
-        )
-
-    def describe(self) -> str | None:
-        """Describe the children for the startup banner, if there can be any."""
-        if self.server is None:
-            return None
-        counts = Counter(self.modes.values())
-        automatic = "tasks that have not moved to green threads" if self._starts_in_children else "tasks that block"
-        uses = {PROCESS: "tasks with isolation = process", AUTO: f"{automatic} (isolation = auto)"}
-        tasks = ", and ".join(text for mode, text in uses.items() if counts[mode]) if self.in_worker else "all tasks"
-        numbers = self._child_numbers()
-        text = f"up to {numbers['usual_children']} process(es), for {tasks}"
-        if numbers["max_children"] > numbers["usual_children"]:
-            text += f"; up to {numbers['max_children']} if tasks with other names would have to wait"
-        return text
-
-
-def _is_worth_listing(profile: Profile) -> bool:
-    if profile.starts:
-        return True
-    return profile.verdict.cause not in UNSEEN and not profile.name.startswith("celery.")
-
-
-def _has_batches(app: App) -> bool:
-    """Return whether a task uses celery-batches, whose batches always run in the worker."""
-    return any(hasattr(getattr(task, "celery", None), "flush_every") for task in app.tasks.values())
-
-
-def _memory_budget(settings: Settings) -> int:
-    """Return this process's share of the budget."""
-    return max(1, (settings.worker.memory_budget or default_memory_budget()) // (settings.worker.processes or 1))

@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.base.resources import cpu_count, default_memory_budget, limited_cgroup_statistics
@@ -15,6 +16,7 @@ from greenworker.broker.drivers import driver_class_for
 from greenworker.scheduling.pacer import LoopPacer, Pacer, StartBatch
 from greenworker.scheduling.queue import QueueOrder
 from greenworker.scheduling.stats import Statistics
+from greenworker.settings.baseline import has_fixed_concurrency
 
 if TYPE_CHECKING:
     from greenworker.worker.controller import WorkController
@@ -24,7 +26,9 @@ logger = logging.getLogger("greenworker.pool.paced")  # the released name, by wh
 MAX_CACHED_WEIGHTS = 1_000
 
 
-def make_statistics(worker: WorkController, has_max_running: Callable[[str], bool]) -> Statistics:
+def make_statistics(
+    worker: WorkController, has_max_running: Callable[[str], bool], lock: AbstractContextManager[Any]
+) -> Statistics:
     """With several processes, each begins with its share of the cores."""
     settings = worker.settings.worker
     is_green = worker.capabilities.green
@@ -33,7 +37,8 @@ def make_statistics(worker: WorkController, has_max_running: Callable[[str], boo
         worker.timer.call_later(0, partial(logger.log, level, "%s", text))
 
     is_adaptive = is_green and settings.has_auto_concurrency
-    if settings.min_concurrency is not None and not is_adaptive:
+    is_unused = has_fixed_concurrency(worker.app.settings) or (settings.children is not None and not is_adaptive)
+    if settings.min_concurrency is not None and is_unused:
         logger.warning(
             "[worker] min_concurrency (%s) has no effect, because concurrency, autoscale or children sets the number "
             "of tasks at once. Remove one of them",
@@ -53,7 +58,7 @@ def make_statistics(worker: WorkController, has_max_running: Callable[[str], boo
     # A worker with a budget of its own may share its cgroup, whose files in tmpfs are then not all its own.
     cgroup = None if settings.memory_budget else limited_cgroup_statistics()
     memory = TreeMemory(os.getppid() if settings.processes else os.getpid(), cgroup)
-    statistics = Statistics(policy, memory.measure, worker.clock, worker.pool.size, is_green=is_green)
+    statistics = Statistics(policy, memory.measure, worker.clock, worker.pool.size, is_green=is_green, lock=lock)
     statistics.baseline = baseline if is_adaptive else settings.slots.maximum
     return statistics
 

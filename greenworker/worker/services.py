@@ -128,38 +128,11 @@ class CoroutinesStep(Step[Execution]):
         parent.coroutines.stop()
 
 
-class LearnedStoreStep(Step[Execution]):
-    """Keeps verdicts and proven concurrency on the broker."""
-
-    name = "learned_store"
-
-    def start(self, parent: Execution) -> None:
-        parent.learned_store.load()
-
-    def stop(self, parent: Execution) -> None:
-        parent.learned_store.stop()
-
-
-class LearnedLimitsStep(Step[Execution]):
-    """Loads and saves what ``concurrency = auto`` has learned."""
-
-    name = "learned_limits"
-    requires = (LearnedStoreStep,)
-
-    def start(self, parent: Execution) -> None:
-        if parent.learned_limits is not None:
-            parent.learned_limits.start()
-
-    def stop(self, parent: Execution) -> None:
-        if parent.learned_limits is not None:
-            parent.learned_limits.save()
-
-
 class ChildrenStep(StartStopStep[Execution]):
-    """The child processes. The tasks of those that it kills are settled. It starts the block timer: see SwitchTimer."""
+    """The child processes. The tasks of those that it kills are settled."""
 
     name = "children"
-    requires = (ReplacerStep, LearnedStoreStep, LearnedLimitsStep, CostsStep)
+    requires = (ReplacerStep, CostsStep)
 
     def create(self, parent: Execution) -> object:
         return parent.children
@@ -177,7 +150,5 @@ SERVICE_STEPS = (
     ReplacerStep,
     TaskControlsStep,
     CoroutinesStep,
-    LearnedStoreStep,
-    LearnedLimitsStep,
     ChildrenStep,
 )

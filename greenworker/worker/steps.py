@@ -244,7 +244,6 @@ class ConsumerBootStep(Step[WorkController]):
         self._services.start(self.execution)
         if parent.handover.is_standby:
             parent.isolation.check_children()
-        parent.prepare_for_green_tasks()
         self.consumer.node.vitals.start(parent.isolation)
 
     def close(self, parent: WorkController) -> None:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
     from greenworker.broker.source import Source, SourceOptions
-    from greenworker.broker.task_stores import EntryStore, RevokeStore
+    from greenworker.broker.task_stores import RevokeStore
     from greenworker.green.base import LoopWaiter
     from greenworker.limits.store import SideQueueIndex
 
@@ -123,11 +123,6 @@ class AmqpDriver(Driver):
         from greenworker.broker.amqp.failed_tasks import AmqpFailedStore
 
         return AmqpFailedStore(self.urls, self.connecting, options)
-
-    def learned_entries(self, project: str) -> EntryStore:
-        from greenworker.broker.amqp.task_stores import AmqpEntries
-
-        return AmqpEntries(self.urls, self.connecting, project)
 
     def revoke_store(self, topic: str = "revoked") -> RevokeStore:
         from greenworker.broker.amqp.task_stores import AmqpRevokes

@@ -1,4 +1,4 @@
-"""Stores revoked tasks and what workers have learned in durable RabbitMQ queues, which are read without being emptied.
+"""Stores revoked tasks in durable RabbitMQ queues, which are read without being emptied.
 
 A reader consumes all messages. If there are several, it compacts them into one in a transaction, so the queue stays
 short no matter how many revokes are added. It then closes the connection, and RabbitMQ requeues whatever was not acked.
@@ -14,8 +14,7 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -28,22 +27,14 @@ from greenworker.broker.amqp.publisher import AmqpPublisherConnection
 from greenworker.broker.connection import ConnectionOptions, open_first
 from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.publisher import Outgoing
-from greenworker.broker.task_stores import MAX_REVOKES, REVOKED, ChooseEntries, RevokedTasks
+from greenworker.broker.task_stores import MAX_REVOKES, REVOKED, RevokedTasks
 from greenworker.errors import BrokerError
-from greenworker.protocol.learned import LIFETIME, MAX_ROWS, MAX_STORED_BYTES
 
 logger = logging.getLogger(__name__)
 
 QUEUE = QueueSpec("greenworker.revoked", arguments={"x-max-length": 10_000}, internal=True)
 LOCK_RETRY_DELAY = 0.02  # seconds between attempts to acquire the lock
 HEARTBEAT = 10.0  # seconds; a stalled reader loses the lock after two heartbeats
-# Readers keep the bounds. These leave room for the entries that were added since the last read.
-ENTRY_ARGUMENTS = {
-    "x-queue-type": "classic",
-    "x-expires": int(LIFETIME * 1_000),
-    "x-max-length": 10 * MAX_ROWS,
-    "x-max-length-bytes": 10 * MAX_STORED_BYTES,
-}
 
 
 def topic_queue(topic: str) -> QueueSpec:
@@ -86,50 +77,6 @@ class AmqpRevokes:
             raise BrokerError(f"queue {self._queue.name}: {exc}") from exc
         finally:
             connection.close_gracefully()  # RabbitMQ requeues the messages before it deletes the lock
-
-
-class AmqpEntries:
-    """Implements EntryStore, with a message for each entry.
-
-    They are never compacted: during a resource alarm, a reader that published would hang, and keep the lock.
-    """
-
-    def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, project: str) -> None:
-        self._urls = urls
-        self._connecting = replace(connecting, heartbeat=HEARTBEAT)
-        self._queue = f"greenworker.learned.{project}"
-
-    def add(self, entries: Sequence[str], timeout: float) -> None:
-        with self._channel(time.monotonic() + timeout) as channel:
-            channel.tx_select()
-            for entry in entries:
-                channel.basic_publish(amqp.Message(entry.encode(), delivery_mode=2), "", self._queue)
-            channel.tx_commit()
-
-    def sift(self, keep: ChooseEntries, timeout: float) -> None:
-        deadline = time.monotonic() + timeout
-        with self._channel(deadline) as channel:
-            channel.auto_decode = False
-            lock_queue(channel.connection, self._queue, deadline)
-            messages = _consume_all(channel, self._queue, deadline)
-            entries = [bytes(message.body or b"").decode(errors="replace") for message in messages]
-            wanted = keep(entries)
-            for entry, message in zip(entries, messages, strict=True):
-                if entry not in wanted:
-                    channel.basic_ack(message.delivery_tag)
-
-    @contextmanager
-    def _channel(self, deadline: float) -> Iterator[Any]:
-        connection: AmqpConnection = open_first(self._urls, self._connecting, deadline, open_amqp).connection
-        connection.reply_timeout = max(0.1, deadline - time.monotonic())
-        try:
-            channel = connection.channel()
-            channel.queue_declare(self._queue, durable=True, auto_delete=False, arguments=ENTRY_ARGUMENTS)
-            yield channel
-        except (AMQPError, OSError) as exc:
-            raise BrokerError(f"queue {self._queue}: {exc}") from exc
-        finally:
-            connection.close_gracefully()
 
 
 def lock_queue(connection: AmqpConnection, queue: str, deadline: float) -> None:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from greenworker.broker.postgresql.server import Database
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.source import Source, SourceOptions
-    from greenworker.broker.task_stores import EntryStore, RevokeStore, StartLog
+    from greenworker.broker.task_stores import RevokeStore, StartLog
     from greenworker.green.base import LoopWaiter
     from greenworker.limits.store import LimitStore, LimitStoreOptions
     from greenworker.results.store import ResultsOptions, ResultStore
@@ -106,11 +106,6 @@ class PostgresDriver(SqlDriver):
         from greenworker.broker.postgresql.queues import PostgresFailedStore
 
         return PostgresFailedStore(self.open_store)
-
-    def learned_entries(self, project: str) -> EntryStore:
-        from greenworker.broker.postgresql.task_stores import PostgresEntries
-
-        return PostgresEntries(self.database, project)
 
     def revoke_store(self, topic: str = "revoked") -> RevokeStore:
         from greenworker.broker.postgresql.task_stores import PostgresRevokes

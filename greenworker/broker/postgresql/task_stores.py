@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import threading
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import closing
 
 from greenworker.broker.postgresql.connection import Row
 from greenworker.broker.postgresql.long_names import index_key
 from greenworker.broker.postgresql.server import Database
 from greenworker.broker.postgresql.values import TextArray
-from greenworker.broker.task_stores import MAX_REVOKES, START_RECORD_TTL, ChooseEntries, RevokedTasks, StartRecord
+from greenworker.broker.task_stores import MAX_REVOKES, START_RECORD_TTL, RevokedTasks, StartRecord
 from greenworker.errors import BrokerError
-from greenworker.protocol.learned import LIFETIME
 
 START_TIMEOUT = 2.0  # seconds for a statement on start records
 TURN_TIMEOUT = 10.0  # seconds that a task waits for the statements of other tasks
@@ -22,10 +20,6 @@ _WRITE_START = """
     WITH expired AS (DELETE FROM greenworker.starts WHERE expires_at < greenworker.unix_time() AND key <> $1)
     INSERT INTO greenworker.starts VALUES ($1, $2, $3, $4, greenworker.unix_time() + $5)
     ON CONFLICT (key) DO UPDATE SET deaths = $2, is_alone = $3, process = $4, expires_at = excluded.expires_at"""
-# An entry begins with its time. This also deletes the expired ones of projects that no longer have workers.
-_DELETE_ENTRIES = """
-    DELETE FROM greenworker.revokes
-    WHERE (topic = $1 AND name = ANY ($2)) OR (starts_with(topic, 'learned.') AND name COLLATE "C" < $3)"""
 
 
 class PostgresRevokes:
@@ -49,25 +43,6 @@ class PostgresRevokes:
         return RevokedTasks(
             tuple(name for is_stamp, name in rows if not is_stamp), tuple(name for is_stamp, name in rows if is_stamp)
         )
-
-
-class PostgresEntries:
-    """Implements EntryStore, as a topic in the table of revokes."""
-
-    def __init__(self, open_database: Callable[[], Database], project: str) -> None:
-        self._open_database = open_database
-        self._topic = f"learned.{project}"
-        self._table = PostgresRevokes(open_database, self._topic)
-
-    def add(self, entries: Sequence[str], timeout: float) -> None:
-        self._table.add(RevokedTasks(entries), timeout)
-
-    def sift(self, keep: ChooseEntries, timeout: float) -> None:
-        entries = self._table.read(timeout).ids
-        if unwanted := list(set(entries) - keep(entries)):
-            expired = str(time.time() - LIFETIME)
-            with closing(self._open_database()) as database:
-                database.call(_DELETE_ENTRIES, self._topic, TextArray(unwanted), expired, timeout=timeout)
 
 
 class PostgresStarts:

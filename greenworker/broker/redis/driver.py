@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
     from greenworker.broker.source import Source, SourceOptions
-    from greenworker.broker.task_stores import EntryStore, RevokeStore, StartLog
+    from greenworker.broker.task_stores import RevokeStore, StartLog
     from greenworker.green.base import LoopWaiter
     from greenworker.limits.store import LimitStore, LimitStoreOptions
     from greenworker.results.store import ResultsOptions, ResultStore
@@ -133,11 +133,6 @@ class RedisDriver(Driver):
         from greenworker.broker.redis.failed_tasks import RedisFailedStore
 
         return RedisFailedStore(self.urls, self.connecting, options.timeout)
-
-    def learned_entries(self, project: str) -> EntryStore:
-        from greenworker.broker.redis.task_stores import RedisEntries
-
-        return RedisEntries(self.urls, self.connecting, project)
 
     def revoke_store(self, topic: str = "revoked") -> RevokeStore:
         from greenworker.broker.redis.task_stores import RedisRevokes

@@ -1,7 +1,7 @@
 """The Redis implementations of the stores in broker/task_stores.py.
 
 Revocations are in two sorted sets, one for ids and one for stamps, scored by the time of the revoke. The start record
-of a redelivered task is an expiring string. What the workers of a project have learned is in an expiring set.
+of a redelivered task is an expiring string.
 """
 
 from __future__ import annotations
@@ -24,12 +24,10 @@ from greenworker.broker.task_stores import (
     MAX_REVOKES,
     REVOKED,
     START_RECORD_TTL,
-    ChooseEntries,
     RevokedTasks,
     StartRecord,
 )
 from greenworker.errors import BrokerError
-from greenworker.protocol.learned import LIFETIME
 
 CHUNK = 1_000  # members per command
 TIMEOUT = 2.0  # seconds for a round trip with start records; a task waits for two at most
@@ -61,28 +59,6 @@ class RedisRevokes:
 
     def _call(self, commands: Sequence[Command], timeout: float) -> Sequence[Any]:
         return _call_once(self._urls, self._connecting, commands, timeout, self._keys[0])
-
-
-class RedisEntries:
-    """Implements broker/task_stores.EntryStore for a failover list of Redis URLs."""
-
-    def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, project: str) -> None:
-        self._urls = urls
-        self._connecting = connecting
-        self._key = f"{OWN_PREFIX}learned:{project}"
-
-    def add(self, entries: Sequence[str], timeout: float) -> None:
-        self._call([("SADD", self._key, *entries), ("EXPIRE", self._key, int(LIFETIME))], timeout)
-
-    def sift(self, keep: ChooseEntries, timeout: float) -> None:
-        [members] = self._call([("SMEMBERS", self._key)], timeout)
-        entries = {member: member.decode(errors="replace") for member in members}
-        wanted = keep(list(entries.values()))
-        if unwanted := [member for member, entry in entries.items() if entry not in wanted]:
-            self._call([("SREM", self._key, *unwanted)], timeout)
-
-    def _call(self, commands: Sequence[Command], timeout: float) -> Sequence[Any]:
-        return _call_once(self._urls, self._connecting, commands, timeout, self._key)
 
 
 def _call_once(

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.source import Source, SourceOptions
     from greenworker.broker.sql.store import SqlStore
-    from greenworker.broker.task_stores import EntryStore, RevokeStore
+    from greenworker.broker.task_stores import RevokeStore
     from greenworker.green.base import LoopWaiter
     from greenworker.limits.store import LimitStore, LimitStoreOptions
     from greenworker.results.store import ResultsOptions, ResultStore
@@ -82,11 +82,6 @@ class SqliteDriver(SqlDriver):
         from greenworker.broker.sqlite.failed_tasks import SqliteFailedStore
 
         return SqliteFailedStore(database_path(self.urls[0]), options.synchronous)
-
-    def learned_entries(self, project: str) -> EntryStore:
-        from greenworker.broker.sqlite.task_stores import SqliteEntries
-
-        return SqliteEntries(database_path(self.urls[0]), project)
 
     def revoke_store(self, topic: str = "revoked") -> RevokeStore:
         from greenworker.broker.sqlite.task_stores import SqliteRevokes

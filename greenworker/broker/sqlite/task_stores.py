@@ -1,7 +1,6 @@
 """The SQLite implementations of the stores in broker/task_stores.py.
 
-Revoked tasks are in a table of the queue file. So is what workers have learned. The first write creates the table,
-because the file's schema is older.
+Revoked tasks are in a table of the queue file. The first write creates it, because the file's schema is older.
 
 The starts of redelivered tasks are in a separate file, shared by all workers with the same state directory. Workers on
 other brokers use it too unless they have Redis, so SQLite is imported only when one of these stores is used.
@@ -10,10 +9,8 @@ other brokers use it too unless they have Redis, so SQLite is imported only when
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -21,12 +18,10 @@ from greenworker.broker.task_stores import (
     MAX_REVOKES,
     REVOKED,
     START_RECORD_TTL,
-    ChooseEntries,
     RevokedTasks,
     StartRecord,
 )
 from greenworker.errors import BrokerError
-from greenworker.protocol.learned import LIFETIME
 
 if TYPE_CHECKING:
     from greenworker.broker.sqlite.database import Database
@@ -64,29 +59,6 @@ class SqliteRevokes:
             rows = store.read("SELECT kind, name FROM revoked WHERE kind IN (?, ?) ORDER BY position", self._kinds)
         ids, stamps = (tuple(name for kind, name in rows if kind == wanted) for wanted in self._kinds)
         return RevokedTasks(ids, stamps)
-
-
-class SqliteEntries:
-    """Implements broker/task_stores.EntryStore, as a topic in the table of revokes."""
-
-    def __init__(self, path: Path, project: str) -> None:
-        self._path = path
-        self._topic = f"learned.{project}"
-        self._table = SqliteRevokes(path, self._topic)
-
-    def add(self, entries: Sequence[str], timeout: float) -> None:
-        self._table.add(RevokedTasks(entries), timeout)
-
-    def sift(self, keep: ChooseEntries, timeout: float) -> None:
-        # The first worker reads before it creates the file.
-        has_file = os.path.exists(self._path)  # noqa: PTH110 - Path.exists raises PermissionError
-        entries = self._table.read(timeout).ids if has_file else ()
-        if unwanted := [(self._topic, entry) for entry in set(entries) - keep(entries)]:
-            with _open_queues(self._path, timeout) as store, store.transaction() as tx:
-                tx.executemany("DELETE FROM revoked WHERE kind = ? AND name = ?", unwanted)
-                # An entry begins with its time. Projects that no longer have workers cannot delete their own.
-                expired = str(time.time() - LIFETIME)
-                tx.execute("DELETE FROM revoked WHERE kind GLOB 'learned.*' AND name < ?", (expired,))
 
 
 def _open_queues(path: Path, timeout: float) -> contextlib.closing[QueueStore]:

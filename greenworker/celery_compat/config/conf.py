@@ -89,8 +89,12 @@ def or_zero(value: Any, kind: ValueKind[Any]) -> Any:
 
 
 def slots(value: Any, kind: ValueKind[Any]) -> Any:
-    """Read a concurrency. Celery's ``auto`` means the CPU count, which is irrelevant for green threads."""
-    return None if isinstance(value, str) and value.strip().lower() == "auto" else or_none(value, kind)
+    """Read a concurrency. Celery's ``auto`` is not ours: it only changes how the default counts the cores."""
+    return None if is_auto(value) else or_none(value, kind)
+
+
+def is_auto(value: Any) -> bool:
+    return isinstance(value, str) and value.strip().lower() == "auto"
 
 
 def serializer(value: Any, kind: ValueKind[Any]) -> Any:

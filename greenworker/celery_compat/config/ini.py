@@ -25,7 +25,7 @@ from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.config import conf
 from greenworker.celery_compat.config.report import customized_names, likely_typos, without_effect
 from greenworker.celery_compat.config.servers import LAYOUT, TLS_FILES
-from greenworker.celery_compat.config.settings import CELERY_DEFAULT, READ_BY_CELERY, TARGETS, from_project
+from greenworker.celery_compat.config.settings import READ_BY_CELERY, TARGETS, from_project
 from greenworker.celery_compat.custom_schedulers import has_own_scheduler
 from greenworker.celery_compat.periodic_tasks import as_section
 from greenworker.settings import table
@@ -115,8 +115,6 @@ def _portable_settings(app: CeleryClient, remark: Remark) -> Settings:
             )
     if settings.worker.queue_order != "shared" and settings.origin("worker", "queue_order").is_default:
         origins["worker", "queue_order"] = from_project("broker_transport_options")
-    if settings.origin("worker", "concurrency").is_default and settings.worker.has_auto_concurrency:
-        origins["worker", "concurrency"] = CELERY_DEFAULT  # a native App would start all of its slots at once
     if not settings.origin("broker", "url").is_set_by_operator:
         for name, reason in _inexpressible_broker_settings(celery):
             remark(name, f"{reason}, so the broker stays configured in the project")

@@ -11,15 +11,15 @@ from celery.app.defaults import DEFAULTS
 from greenworker.app.services import broadcast_connections
 from greenworker.celery_compat.config.conf import configured_names, explicit_settings
 from greenworker.celery_compat.config.settings import (
-    CELERY_DEFAULT,
     READ_BY_CELERY,
     TARGETS,
     WITHOUT_EFFECT,
     pool_name,
 )
 from greenworker.service.early_signals import term_means_quit
+from greenworker.settings.celery_defaults import CELERY_DEFAULT
 from greenworker.settings.model import Settings
-from greenworker.settings.named import GREEN
+from greenworker.settings.named import AUTO, GREEN
 from greenworker.settings.printing import shown_values
 from greenworker.settings.urls import broker_of
 
@@ -57,10 +57,11 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
             "automatic concurrency runs more of them than Celery would. Remove that variable, use acks_late, or pass -c"
         )
     per_child = [key for key in ("max_tasks_per_child", "max_memory_per_child") if getattr(settings.worker, key)]
-    if per_child and settings.task.isolation == GREEN:
+    is_thread_safe = settings.task.isolation == AUTO and settings.task.begins_green
+    if per_child and (settings.task.isolation == GREEN or is_thread_safe):
         yield (
             f"{' and '.join(per_child)} {'apply' if per_child[1:] else 'applies'} only to tasks in child processes. "
-            "For all tasks, use --isolation auto, or [worker] max_tasks and max_memory with [worker] processes"
+            "For green tasks, use [worker] max_tasks and max_memory with [worker] processes"
         )
     customized = customized_names(celery)
     if "broker_pool_limit" in customized and broker_of(settings.broker.url[0]).driver == "amqp":

@@ -17,19 +17,18 @@ from celery.app.defaults import DEFAULTS
 from celery.concurrency import ALIASES
 
 from greenworker.base.records import record
+from greenworker.base.resources import cpu_count
 from greenworker.celery_compat.config import conf, servers
 from greenworker.celery_compat.config.queues import with_queues
 from greenworker.errors import SettingsError
 from greenworker.settings.baseline import PATCHED_POOLS, PREFORK, has_one_slot
-from greenworker.settings.celery_defaults import CELERY_DEFAULTS
-from greenworker.settings.kinds import AutoSlots, ValueKind
+from greenworker.settings.celery_defaults import CELERY_DEFAULT, CELERY_DEFAULTS
+from greenworker.settings.kinds import ValueKind
 from greenworker.settings.model import Origin, Settings
 from greenworker.settings.named import PROCESS, LimitSettings
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.table import ROW_BY_NAME
 from greenworker.settings.worker import PROCESS_POOLS
-
-CELERY_DEFAULT = Origin("project", "Celery's default")
 
 
 @record
@@ -272,7 +271,7 @@ def with_project(settings: Settings, celery: Any) -> Settings:
     if merged.settings.celery_pool not in PATCHED_POOLS:
         merged.put_default("worker", "keep_context")
     if ("worker", "concurrency") not in merged.origins:
-        _add_concurrency(merged)
+        _add_concurrency(merged, project)
     if project.get("timezone") is None and celery.conf.timezone:  # Django's TIME_ZONE
         merged.take(next(mapping for mapping in MAPPED if mapping.name == "timezone"), celery.conf.timezone)
     if (limit := project.get("broker_pool_limit", conf.UNSET)) is not conf.UNSET:
@@ -306,13 +305,12 @@ def _celery_pool(merged: _Merged, project: Any) -> str:
     return PREFORK if name in PROCESS_POOLS else name
 
 
-def _add_concurrency(merged: _Merged) -> None:
-    """Choose the default concurrency. Its origin stays the default."""
+def _add_concurrency(merged: _Merged, project: Any) -> None:
+    """Choose Celery's concurrency. It counts the machine's cores, and a container's share only on request."""
     worker = merged.settings.worker
-    concurrency: int = AutoSlots(worker.concurrency)
-    if worker.pool == "threads":  # it has no automatic limits, so all of its slots would fill at once
-        concurrency = max(os.cpu_count() or 2, worker.processes or 1)
-    merged.settings = replace(merged.settings, worker=replace(worker, concurrency=concurrency))
+    cores = cpu_count() if conf.is_auto(project.get("worker_concurrency")) else os.cpu_count() or 2
+    slots = 1 if worker.pool == "solo" else cores
+    merged.put("worker", "concurrency", max(slots, worker.processes or 1), CELERY_DEFAULT)
 
 
 def _add_isolation(merged: _Merged) -> None:

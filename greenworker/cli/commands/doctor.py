@@ -26,7 +26,6 @@ from greenworker.cli.remote import print_json
 from greenworker.cli.section_warnings import unmatched_sections
 from greenworker.cli.terminal import Console
 from greenworker.control.checkup import mask_arguments
-from greenworker.diagnosis.holds import HELD
 from greenworker.diagnosis.model import LEVELS, OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
 from greenworker.diagnosis.rules import all_clears, check_deployment
 from greenworker.diagnosis.tasks import not_examined, summarize_tasks
@@ -85,7 +84,6 @@ def run(namespace: argparse.Namespace) -> int:
         print_json({"findings": rows, "tasks": by_name, "not_run": not_examined(found), "commands": commands})
     else:
         write_command = f"greenworker doctor{flags} --write next.ini" if changes and not commands else None
-        doctor_report.print_holds(findings)
         doctor_report.print_gain(found, tasks, write_command)
         doctor_report.print_tasks(found, tasks)
         doctor_report.print_time(tasks, flags)
@@ -93,7 +91,7 @@ def run(namespace: argparse.Namespace) -> int:
         if commands:
             _print_restart(namespace.write, changes, commands)
         elif should_write:
-            _print_why_nothing_is_written(proposals, findings)
+            _print_why_nothing_is_written(proposals)
     if found.broker is None:
         return EXIT_UNAVAILABLE
     return EXIT_PROBLEM if findings[-1].level == PROBLEM else EXIT_OK
@@ -255,8 +253,6 @@ def _print_restart(path: Path, changes: Sequence[Proposal], commands: Sequence[s
         print(f"Put your secret in the place of {MASK}.")
 
 
-def _print_why_nothing_is_written(proposals: Sequence[Proposal], findings: Sequence[Finding]) -> None:
+def _print_why_nothing_is_written(proposals: Sequence[Proposal]) -> None:
     remarks = [f"{each.seen}." for each in proposals if not each.values]
-    if any(each.kind == HELD for each in findings):
-        remarks = ["The fix at the top depends on what only you know, so apply it yourself if it suits."]
     Console().print("", "There is no setting to propose, so no file was written.", *remarks)

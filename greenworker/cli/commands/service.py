@@ -118,7 +118,7 @@ def _plan(namespace: argparse.Namespace) -> ServicePlan:
         return plan
     plan.choose_user()
     if namespace.unit is not None:
-        celery_unit.run_like_prefork(plan, namespace.wait)
+        celery_unit.add_project_queues(plan, namespace.wait)
     plan.add_defaults()
     return plan
 

@@ -49,13 +49,14 @@ usage: greenworker worker [-A APP] [-C FILE] [OPTIONS]
 
 {SUMMARY}
 
-two ways to start a Celery project:
+to start a Celery project, go by the pool that it uses:
   greenworker worker -A proj
-      Let the worker find out. It starts with one child process per core, and
-      runs more tasks at once as it sees that they are safe and go well.
-  greenworker worker -A proj --thread-safe -c 100
-      Your tasks are thread-safe, and your service takes 100 calls at once.
-      A task that turns out to share state still moves to child processes.
+      prefork: keep your flags. Tasks run in child processes, and
+      greenworker doctor says which of them could run in green threads.
+  greenworker worker -A proj -P gevent -c 500
+      gevent or eventlet: keep your flags.
+  greenworker worker -A proj -P gevent --thread-safe -c 100
+      threads: tasks run in green threads, and hard time limits begin to apply.
 
 common options:
   -A, --app MODULE[:NAME]   the app; Django's tasks need none beside manage.py

@@ -8,7 +8,6 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from greenworker.base.resources import cpu_count
 from greenworker.cli.celery_flags import add_celery_flags
 from greenworker.cli.installer.plan import ServicePlan
 from greenworker.cli.installer.processes import run_as_service
@@ -145,20 +144,12 @@ def _add_named_worker(plan: ServicePlan, values: Values, first: Values) -> None:
             plan.notes.append(f"Left out [{section}] {key} of the node {node}, because all workers share that setting.")
 
 
-def run_like_prefork(plan: ServicePlan, timeout: float) -> None:
-    """Give each worker of the prefork pool its processes, as in the first step of the migration guide."""
+def add_project_queues(plan: ServicePlan, timeout: float) -> None:
+    """Give each named worker the queues that Celery's would consume, and not the queue of its own name."""
     project = _project_settings(plan, timeout)
-    named = [values for header, values in plan.sections.items() if header.startswith("worker ")]
-    task = plan.sections.get("task", {})
-    for own in named or [plan.worker]:
-        if named:  # such a section would otherwise consume the queue of its own name
-            own.setdefault("queues", project.get("queues", "celery"))
-        values = {**project, **plan.worker, **own}
-        if "pool" in values or task.get("isolation", "process") != "process" or "begins_green" in task:
-            continue
-        if "concurrency" not in values and "autoscale" not in values:
-            own["concurrency"] = str(cpu_count())
-        (own if named else plan.sections.setdefault("task", {}))["isolation"] = "process"
+    for header, values in plan.sections.items():
+        if header.startswith("worker "):
+            values.setdefault("queues", project.get("queues", "celery"))
 
 
 def _project_settings(plan: ServicePlan, timeout: float) -> Mapping[str, str]:

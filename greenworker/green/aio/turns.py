@@ -23,7 +23,7 @@ TIMEOUT = 3_600.0  # seconds for which the first in line waits; the others wait 
 class Turns:
     """Whose turn it is. Use it only in the hub's thread."""
 
-    listeners: ClassVar[list[Callable[[str, CurrentRun, CurrentRun], object]]] = []  # what, who waits, and for whom
+    listeners: ClassVar[list[Callable[[str], object]]] = []  # called in a run that must wait, with what for
 
     def __init__(self, what: str) -> None:
         self.owner: CurrentRun | None = None
@@ -64,7 +64,7 @@ class Turns:
         at_run_end(owner, ended.set)
         if self.is_reported:
             for listener in self.listeners:
-                listener(self._what, run, owner)
+                listener(self._what)
         deadline = time.monotonic() + TIMEOUT
         while self._is_taken():
             if time.monotonic() > deadline:

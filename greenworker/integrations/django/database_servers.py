@@ -15,7 +15,7 @@ from collections.abc import Hashable
 from contextlib import closing
 from typing import Any
 
-from greenworker.green.block_timer import SATURATED, busy_time
+from greenworker.green.cpu_wait import SATURATED, busy_time
 from greenworker.integrations.django.database_limits import idle_in_own_pool
 from greenworker.integrations.django.database_pool import DatabasePool
 

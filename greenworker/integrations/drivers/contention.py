@@ -1,8 +1,4 @@
-"""Reports the task names that keep others waiting for a connection which all tasks share.
-
-Rule: a name moves to child processes only if more of its tasks would run at once there. If a run holds the connection
-for a quarter of its time, four can run in the worker. Otherwise the wait is only logged.
-"""
+"""Warns of the task names that keep others waiting for a connection which all tasks share."""
 
 from __future__ import annotations
 
@@ -11,16 +7,14 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import ClassVar
 
 from greenworker.base.current import CurrentRun
-from greenworker.green.aio.turns import Turns
-from greenworker.green.block_timer import busy_time
+from greenworker.green.cpu_wait import busy_time
 from greenworker.green.task_runs import at_run_end
 
 logger = logging.getLogger(__name__)
 
-MIN_HOLD = 0.005  # seconds; with less, sending a task to a child would take most of the gain
+MIN_HOLD = 0.005  # seconds; a shorter hold hardly delays others
 MIN_RUNS = 5  # in a row that keep others waiting; one slow transaction proves nothing
 MIN_TOTAL_HOLD = 1.0  # seconds for which those runs have done so
 
@@ -37,14 +31,8 @@ class ConnectionUse:
 class Contention:
     """Measures the runs that use one connection. Use it only in the hub's thread."""
 
-    # Returns how many children there may be. It is set once the fork server has started: a connection that is opened
-    # earlier is inherited by all children, which could not take turns with it.
-    max_children: ClassVar[Callable[[], int] | None] = None
-
-    def __init__(self, has_waiters: Callable[[], bool], max_children: Callable[[], int] | None) -> None:
-        """``max_children`` is None if child processes would not help."""
+    def __init__(self, has_waiters: Callable[[], bool]) -> None:
         self._has_waiters = has_waiters
-        self._max_children = max_children
         self._uses: dict[CurrentRun, ConnectionUse] = {}
         self._holder: CurrentRun | None = None
         self._taken_at = 0.0  # by ``_idle_time``
@@ -78,16 +66,13 @@ class Contention:
             self._streaks.setdefault(name, []).append(use)
 
     def _review(self, run: CurrentRun, name: str) -> None:
-        """Report the name of ``run`` if its streak is long enough. The listeners need a run that has not ended."""
+        """Warn of the name of ``run`` if its streak is long enough."""
         streak = self._streaks.get(name, [])
         if len(streak) < MIN_RUNS or sum(use.held for use in streak) < MIN_TOTAL_HOLD:
             return
         del self._streaks[name]
         at_once = sorted(use.duration / use.held for use in streak)[len(streak) // 2]
-        if self._max_children is not None and at_once < self._max_children():
-            for listener in Turns.listeners:
-                listener("a database connection", run, run)  # those that wait for it lose nothing by staying
-        elif name not in self._logged:
+        if name not in self._logged:
             self._logged.add(name)
             logger.warning(
                 "Task %s keeps other tasks waiting for a database connection that they share, so only about %.0f can "

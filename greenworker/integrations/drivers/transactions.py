@@ -14,7 +14,6 @@ from collections.abc import Callable
 from typing import ClassVar
 
 from greenworker.base.current import CurrentRun, current_run
-from greenworker.green.aio.turns import Turns
 from greenworker.green.rollback import DeadlockError
 from greenworker.green.task_runs import green_run
 from greenworker.integrations.drivers.contention import Contention
@@ -30,10 +29,8 @@ class TransactionOwner:
     """The task that a connection belongs to. Surround each call of the driver with ``enter`` and ``leave``."""
 
     _awaited: ClassVar[dict[CurrentRun, TransactionOwner]] = {}  # by the runs that wait in their slots
-    inherited_users: ClassVar[set[str]] = set()  # the task names that have used a connection which children inherit
 
-    def __init__(self, can_wait: Callable[[], bool], error: type[Exception], *, children_help: bool = True) -> None:
-        """Without ``children_help``, tasks would wait for each other even with a connection each."""
+    def __init__(self, can_wait: Callable[[], bool], error: type[Exception]) -> None:
         self._can_wait = can_wait
         self._error = error
         self.is_global = current_run() is None  # it was opened outside any task
@@ -43,8 +40,6 @@ class TransactionOwner:
         self.thread_timeout = math.inf  # seconds: see ``_check_threads``
         self._queue = threading.Lock()  # held by the first in line
         self._released: threading.Event | None = None
-        self._max_children = Contention.max_children if children_help else None
-        self._is_inherited = children_help and self.is_global and Contention.max_children is None
         self._contention: Contention | None = None  # from the first wait on, so that other connections pay nothing
 
     def enter(self) -> None:
@@ -52,8 +47,6 @@ class TransactionOwner:
         run = self._newcomer()
         if run is None:
             return
-        if self._is_inherited and run.subject is not None:
-            self.inherited_users.add(run.subject.name)
         is_in_slot = run.frame() is None
         if self._owner is None and self._contention is None:  # no task has ever had to wait
             self._owner = run
@@ -93,19 +86,15 @@ class TransactionOwner:
             if awaited.belongs_to(run):
                 raise self._refusal(
                     run,
-                    rival,
                     f"deadlock: tasks {run.subject} and {rival.subject} share two database connections or Sessions, "
                     "and each needs the one in which the other has a transaction or objects. Open them in each task, "
                     "use them in the same order, or give both tasks isolation = process.",
                 )
 
-    def _refusal(self, run: CurrentRun, rival: CurrentRun, text: str) -> Exception:
+    def _refusal(self, run: CurrentRun, text: str) -> Exception:
         """Return the error for a run that cannot get its turn. Report it too, because the task may catch it."""
         logger.warning("A task cannot use a shared database connection: %s", text)
         run.interrupted = run.interrupted or DeadlockError(text)
-        if self._max_children is not None:
-            for listener in Turns.listeners:
-                listener("a database connection", run, rival)
         return self._error(text)
 
     def _check_threads(self, run: CurrentRun, is_in_slot: bool) -> None:
@@ -116,7 +105,6 @@ class TransactionOwner:
         if time.monotonic() > self._taken_at + self.thread_timeout:
             raise self._refusal(
                 run,
-                owner,
                 f"expected the transaction of task {owner.subject} to end within {self.thread_timeout:g} s, because "
                 "both tasks use the same Session or Connection in threads or coroutines, and may be waiting for each "
                 "other. Open one in each task, or give them isolation = process.",
@@ -149,7 +137,7 @@ class TransactionOwner:
                     "uses the same connection. Open a connection for each task, or give them isolation = process."
                 )
             if self._contention is None:
-                self._contention = Contention(self._queue.locked, self._max_children)
+                self._contention = Contention(self._queue.locked)
             self._released = threading.Event()
             self._released.wait(POLL_INTERVAL)
 

@@ -7,6 +7,7 @@ would fit if they shared nothing. From there, the number doubles whenever the ch
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
 
 from greenworker.base.tree_memory import TreeMemory
@@ -20,9 +21,11 @@ SETTLE_TIME = 6.0  # seconds; longer than TreeMemory takes to count shared pages
 
 
 class ChildAllowance:
-    """The number of children, from ``least`` to ``most``. ``memory`` is that of the worker with them."""
+    """The number of children, from ``least`` to ``most()``. ``memory`` is that of the worker with them."""
 
-    def __init__(self, least: int, most: int, budget_bytes: int, count: Callable[[], int], memory: TreeMemory) -> None:
+    def __init__(
+        self, least: int, most: Callable[[], int], budget_bytes: int, count: Callable[[], int], memory: TreeMemory
+    ) -> None:
         """Create it before the first child starts."""
         self._least = least
         self._most = most
@@ -32,7 +35,7 @@ class ChildAllowance:
         self._own_bytes = max(1, memory.measure())
         self._room_bytes = TARGET * budget_bytes - self._own_bytes
         self._trusted = int(self._room_bytes / self._own_bytes)
-        self._fitting = most
+        self._fitting = sys.maxsize
         self._used_bytes = 0
         self._last_count = 0
         self._grown_at = 0.0
@@ -40,17 +43,18 @@ class ChildAllowance:
 
     def children(self) -> int:
         """Return how many may run at once."""
-        return max(self._least, min(self._most, self._trusted, self._fitting))
+        return min(self._most(), max(self._least, min(self._trusted, self._fitting)))
 
     @property
     def final(self) -> int:
         """How many may run at once when their number has grown, if they keep their present size."""
-        return self.fitting or self._most
+        return self.fitting or self._most()
 
     @property
     def fitting(self) -> int | None:
         """How many the budget has room for at their present size, or None if all."""
-        return max(self._least, self._fitting) if self._fitting < self._most else None
+        fitting = max(self._least, self._fitting)
+        return fitting if fitting < self._most() else None
 
     @property
     def is_exceeded(self) -> bool:
@@ -67,10 +71,10 @@ class ChildAllowance:
         if count > self._last_count:
             self._grown_at = now
         self._last_count = count
-        if not count:
+        if not count or self._most() <= self._least:
             return
         self._used_bytes = self._memory.upper_bound()
-        if self._room_for(count) < self._most:
+        if self._room_for(count) < self._most():
             self._used_bytes = self._memory.measure()
         fitting = self._room_for(count)
         if now >= self._grown_at + SETTLE_TIME:
@@ -78,7 +82,7 @@ class ChildAllowance:
             self._fitting = fitting
         else:
             self._fitting = min(self._fitting, fitting)
-        if max(self._least, self._fitting) <= count < self._most and not self._has_logged:
+        if max(self._least, self._fitting) <= count < self._most() and not self._has_logged:
             self._has_logged = True
             logger.warning(
                 "The memory budget of %.0f MiB has room for %d child process(es), so tasks may wait for one. To allow "

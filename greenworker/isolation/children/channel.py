@@ -14,7 +14,7 @@ import io
 import pickle
 import signal
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import fields
 from operator import attrgetter
@@ -66,7 +66,7 @@ class ReportKind(enum.IntEnum):
     DONE = 4  # with a flattened JobResult
     STACK = 5  # with the job's number and the locations of its body, every few seconds
     OBSERVED = 6  # with the job's number and an Observation
-    SEEN = 7  # with the job's number and the value of a Cause: the task has forked, for example
+    OBSTACLE = 7  # with the job's number and a reason against green threads: the task has forked, for example
     PAUSED = 8  # the time limits stop while the run is examined
     RESUMED = 9  # with the seconds that the body has had so far
 
@@ -81,14 +81,10 @@ class Usage(NamedTuple):
 
 
 class Examined(NamedTuple):
-    """What an examined run has shown. The last four fields cover all examined runs of its name in that child."""
+    """What an examined run has shown."""
 
     is_conclusive: bool
     hazards: list[Hazard]
-    modules: set[str]  # whose functions the runs have entered
-    footprint: Mapping[str, str]  # of those modules: see ``placement/footprints``
-    read_names: set[str]  # see TaskHistory.read_names
-    has_own_connection: bool  # see ``sharing/own_connections``
 
 
 class JobResult(NamedTuple):

@@ -72,11 +72,6 @@ class ForkServer:
         self._socket = socket.socket(fileno=ours.detach())
         self._socket.settimeout(REPLY_TIMEOUT)
 
-    @property
-    def has_died(self) -> bool:
-        """Whether the server has started, and a request has found it dead or hung."""
-        return self.failure is not None and self.pid != 0
-
     def fork(self, index: int, *descriptors: int) -> int:
         """Start a child that serves these descriptors, and return its id. Raise OSError."""
         pid = self._ask(-index, descriptors)

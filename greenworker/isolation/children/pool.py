@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from functools import partial
 from itertools import count
 
@@ -39,17 +39,9 @@ class ChildPool:
         """The ids of all children."""
         return sorted(child.pid for child in (*self._busy.copy(), *self._idle.copy()))
 
-    def is_idle(self, child: ChildProcess) -> bool:
-        return child in self._idle
-
-    def acquire(
-        self, preferred: ChildProcess | None = None, spared: Container[ChildProcess] = (), *, may_add: bool = False
-    ) -> ChildProcess:
-        """Return an idle child or a new one. Raise OSError if none can be started.
-
-        A ``spared`` child is taken only if no other is idle. With ``may_add``, a new one is started instead.
-        """
-        while (child := self._take_idle(preferred, spared, may_add=may_add)) is not None and not child.is_alive():
+    def acquire(self, preferred: ChildProcess | None = None) -> ChildProcess:
+        """Return an idle child or a new one. Raise OSError if none can be started."""
+        while (child := self._take_idle(preferred)) is not None and not child.is_alive():
             self._retire(child)
         child = child or self._start()
         self._busy.add(child)
@@ -67,20 +59,13 @@ class ChildPool:
             self._indexes.discard(index)
             raise
 
-    def _take_idle(
-        self, preferred: ChildProcess | None = None, spared: Container[ChildProcess] = (), *, may_add: bool = False
-    ) -> ChildProcess | None:
+    def _take_idle(self, preferred: ChildProcess | None = None) -> ChildProcess | None:
         with self._lock:
             idle = list(self._idle)
-            if preferred in idle:
-                choices = [preferred]
-            else:
-                choices = [each for each in idle if each not in spared]
-            if not choices and not may_add:
-                choices = idle
-            if not choices:
+            if not idle:
                 return None
-            child = choices[-1]  # the most recently used, so that the others can time out
+            # Otherwise take the most recently used, so that the others can time out.
+            child = preferred if preferred is not None and preferred in idle else idle[-1]
             entry = self._idle.pop(child)
         entry.cancel()
         return child
@@ -94,9 +79,7 @@ class ChildPool:
             self._rest(child)
 
     def _rest(self, child: ChildProcess) -> None:
-        # The others exit first, so that an unfinished examination can go on in one of those that are kept.
-        timeout = 1.25 * IDLE_TIMEOUT if child.is_enlarged else IDLE_TIMEOUT
-        self._idle[child] = self._services.timer.call_later(timeout, partial(self._expire, child))
+        self._idle[child] = self._services.timer.call_later(IDLE_TIMEOUT, partial(self._expire, child))
 
     def _expire(self, child: ChildProcess) -> None:
         with self._lock:

@@ -67,19 +67,17 @@ class ChildServices:
 class ChildProcess:
     """One child. It implements ``execution.request.Child``. One slot uses it at a time; any thread may ``throw``.
 
-    ``crashed``, ``usage``, ``seen`` and ``examined`` describe its last task. A ``retired`` child gets no more tasks.
+    ``crashed``, ``usage``, ``obstacles`` and ``examined`` describe its last task. A ``retired`` child gets no more.
     """
 
     def __init__(self, services: ChildServices, index: int) -> None:
         """Start a child, and wait until it is ready. Raise OSError."""
         self.crashed = self.retired = self.has_job = False
         self.examines = False  # its next task
-        self.is_enlarged = False  # by an examination, which copies much of the memory that the child has inherited
         self.examined: Examined | None = None
-        self.seen: set[str] = set()  # see ReportKind.SEEN
+        self.obstacles: set[str] = set()  # see ReportKind.OBSTACLE
         self.job_started_at = 0.0  # monotonic
         self.index = index
-        self.server_pid = services.server.pid
         self.usage: Usage | None = None
         self.stack: Sequence[Location] = ()  # of its running task, innermost first, if that has run for a few seconds
         self.names: set[str] = set()  # of the tasks that it has run
@@ -141,7 +139,7 @@ class ChildProcess:
 
     def _run(self, request: Request) -> JobResult:
         delivery, self.usage = request.delivery, None
-        self.seen.clear()
+        self.obstacles.clear()
         self._overhead = Overhead(self.pid) if self.examines else None
         is_paused = False
         job = Job(
@@ -184,8 +182,8 @@ class ChildProcess:
             return
         elif kind == ReportKind.STACK:
             self.stack = value[1]
-        elif kind == ReportKind.SEEN:
-            self.seen.add(value[1])
+        elif kind == ReportKind.OBSTACLE:
+            self.obstacles.add(value[1])
         elif (report := current_report()) is not None:
             report(value[1])
 

@@ -13,7 +13,7 @@ from typing import Protocol
 
 from greenworker.base.clock import Clock
 from greenworker.execution.request import Request
-from greenworker.green.block_timer import busy_time
+from greenworker.green.cpu_wait import busy_time
 from greenworker.scheduling.gates.base import Answer, Gate
 from greenworker.scheduling.pacer import MAX_BATCH_TIME, SLACK_SHARE, Batch
 from greenworker.scheduling.stats import BATCH_TIME, DATABASE_MEMORY, Statistics, TaskRun, TaskStats

@@ -337,16 +337,17 @@ class Overview:
         return replace(self.fleet.observed, time=now, queues=queues, nodes=nodes)
 
     def isolation(self) -> dict[str, Any]:
-        """Return the child processes of all workers in total, the tasks that run in them, and each distinct verdict."""
+        """Return the child processes of all workers in total, the tasks that run in them, and the green ones."""
         found = [each for child in self.workers if (each := child.metrics.get("isolation"))]
-        reasons = {name: reason for each in found for name, reason in each["tasks"].items()}
-        verdicts = {(name, row["cause"]): row for each in found for name, row in each.get("verdicts", {}).items()}
+
+        def tasks(key: str) -> list[dict[str, str]]:
+            reasons = {name: reason for each in found for name, reason in each.get(key, {}).items()}
+            return [{"name": name, "reason": reason} for name, reason in reasons.items()]
+
         return {
             "children": sum(len(each["children"]) for each in found),
             **{key: sum(each[key] for each in found) for key in ("max_children", "busy", "waiting")},
-            "usual_children": sum(each.get("usual_children", each["max_children"]) for each in found),  # not in 0.9.0
-            "tasks": [{"name": name, "reason": reason} for name, reason in reasons.items()],
-            "verdicts": [{"name": name, **row} for (name, _), row in verdicts.items()],
+            **{key: tasks(key) for key in ("tasks", "green_tasks")},
         }
 
     def concurrency(self) -> list[dict[str, Any]]:

@@ -57,7 +57,8 @@ def build_worker(
         is_fork=is_fork,
         make_fork_server=partial(_make_fork_server, close=own_descriptors),
     )
-    if uses_django() and registry.admit("django"):  # after the fork server has started: children use plain connections
+    # After the fork server has started, because children use plain connections
+    if controller.isolation.modes.has_green_tasks and uses_django() and registry.admit("django"):
         _share_django_connections(controller)
     if controller.baseline.pool is not None:
         restore_gc_threshold()

@@ -27,7 +27,6 @@ from greenworker.errors import GreenworkerError
 from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.request import Request, Stage
 from greenworker.green.stacks import format_stack, thread_stack
-from greenworker.isolation.placement.verdicts import Cause
 from greenworker.middleware.costs import NewCosts
 from greenworker.protocol.dead_letters import has_body
 from greenworker.protocol.display import bounded_repr, bounded_text
@@ -246,11 +245,9 @@ class WorkerInspector:
 
 
 def summarize_isolation(info: Mapping[str, Any]) -> dict[str, Any]:
-    """Bound ``Isolation.info``, because it is sent every second. New and rare names are the first to be left out."""
-    verdicts = dict(sorted(info["verdicts"].items(), key=lambda item: item[1]["cause"] == Cause.NEW)[:MAX_SERIES])
-    tasks = dict(sorted(info["tasks"].items(), key=lambda item: item[0] not in verdicts)[:MAX_SERIES])
-    children = {key: info[key] for key in ("children", "usual_children", "max_children", "busy", "waiting")}
-    return {**children, "tasks": tasks, "verdicts": verdicts}
+    """Bound ``Isolation.info``, because it is sent every second."""
+    tasks = {key: dict(itertools.islice(info[key].items(), MAX_SERIES)) for key in ("tasks", "green_tasks")}
+    return {key: info[key] for key in ("children", "max_children", "busy", "waiting")} | tasks
 
 
 def _select(letters: Iterator[FoundDeadLetter], ids: Sequence[str]) -> Iterator[FoundDeadLetter]:

@@ -63,6 +63,7 @@ class TemplateRequest:
     """The supervisor's request for a template. ``text`` is a socket's descriptor, then the ids of older processes."""
 
     def __init__(self, text: str) -> None:
+        self.text = text
         self.descriptor, *self.predecessors = map(int, text.split())
 
     def decline(self) -> None:

@@ -8,13 +8,13 @@ from functools import partial
 
 import pytest
 import redis
+from greenworker.protocol.learned import MAX_ROWS, MAX_STORED_BYTES, MAX_VALUE_BYTES, LearnedRow, pack_value
+from greenworker.worker.learned_store import LearnedStore
 
 from greenworker.app.services import learned_entries
 from greenworker.base.units import DAY, HOUR
-from greenworker.protocol.learned import MAX_ROWS, MAX_STORED_BYTES, MAX_VALUE_BYTES, LearnedRow, pack_value
 from greenworker.settings import load_settings
 from greenworker.worker import learned_store
-from greenworker.worker.learned_store import LearnedStore
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, node
 

@@ -5,8 +5,8 @@ import re
 from urllib.parse import urlsplit
 
 import pytest
-
 from greenworker.isolation.placement.failures import SUSPICIOUS_FAILURES
+
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scheduling.services import Shop

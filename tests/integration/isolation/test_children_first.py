@@ -1,9 +1,9 @@
 """In a project that was written for prefork, task names start in children, and earn their green threads."""
 
 import pytest
+from greenworker.isolation.placement.profiles import EXAMINED_RUNS
 
 from greenworker.base.resources import cpu_count
-from greenworker.isolation.placement.profiles import EXAMINED_RUNS
 from tests.support import speed
 from tests.support.execution.billing import CHANGING_LINE, SOURCE, billing, burst, run_until, verdict
 from tests.support.execution.isolation import isolation_of, pids

@@ -7,9 +7,9 @@ from collections import Counter
 from contextlib import contextmanager
 
 import pytest
+from greenworker.isolation.placement.profiles import EXAMINED_RUNS
 
 from greenworker import __version__
-from greenworker.isolation.placement.profiles import EXAMINED_RUNS
 from tests.support.execution.billing import CHANGING_LINE, SOURCE, billing, burst, run_until, verdict
 from tests.support.execution.isolation import isolation_of
 from tests.support.polling import wait_until

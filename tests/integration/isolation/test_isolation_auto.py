@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-
 from greenworker.isolation.placement.blocks import LONG_BLOCK
+
 from tests.support.execution.isolation import BEGIN_GREEN, isolation_of, shop
 from tests.support.polling import wait_until
 from tests.support.programs import load_program

@@ -10,8 +10,9 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from greenworker.green.backends import get_backend
 from greenworker.green.block_timer import block_timer
+
+from greenworker.green.backends import get_backend
 from tests.support.patched import POOL
 from tests.support.polling import wait_until
 

@@ -4,9 +4,9 @@ import os
 import time
 
 from celery import signals
+from greenworker.isolation.placement import saturation
 from shop import app, begin, burn, wait_for_file
 
-from greenworker.isolation.placement import saturation
 from tests.support.journal import note
 
 saturation.idle_seconds = lambda cpus: time.monotonic()  # other tests keep the real ones busy

@@ -7,8 +7,9 @@ import subprocess
 import sys
 import time
 
-from greenworker.green.backends import get_backend
 from greenworker.green.block_timer import block_timer
+
+from greenworker.green.backends import get_backend
 
 OWNER = contextvars.ContextVar("owner")
 OWNER.set("task")

@@ -6,8 +6,9 @@ import subprocess
 import sys
 import time
 
-from greenworker.green.backends import get_backend
 from greenworker.green.block_timer import block_timer
+
+from greenworker.green.backends import get_backend
 
 BACKEND = get_backend("gevent")
 OWNER = contextvars.ContextVar("owner")

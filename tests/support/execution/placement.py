@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from greenworker.base.clock import Timer
-from greenworker.green.backends import get_backend
 from greenworker.isolation.children.limits import ChildLimits
 from greenworker.isolation.placement.candidates import Candidates
 from greenworker.isolation.placement.decisions import Setup
@@ -15,6 +13,9 @@ from greenworker.isolation.placement.footprints import RunningCode
 from greenworker.isolation.placement.table import Project, VerdictTable
 from greenworker.isolation.placement.verdict_file import VerdictFile
 from greenworker.isolation.placement.verdicts import Cause, Verdict
+
+from greenworker.base.clock import Timer
+from greenworker.green.backends import get_backend
 from greenworker.sharing.hazards import Hazards
 from greenworker.sharing.source import ProjectCode
 

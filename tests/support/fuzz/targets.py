@@ -27,6 +27,9 @@ import h11
 import msgpack
 from amqp.exceptions import AMQPError
 from amqp.method_framing import frame_handler
+from greenworker.protocol.learned import LearnedRow, current_rows, pack_value, unpack_values
+from greenworker.protocol.proofs import parse_stored_proofs
+from greenworker.worker.learned_limits import parse_services
 
 from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.app.remote.commands import ArgumentsError
@@ -43,10 +46,8 @@ from greenworker.protocol.claims import read_claim
 from greenworker.protocol.dead_letters import dead_letter, for_requeue, read_dead_letter
 from greenworker.protocol.events import decode_node_event
 from greenworker.protocol.failed_tasks import FailureDetails, for_retry, pack_failure, unpack_failure
-from greenworker.protocol.learned import LearnedRow, current_rows, pack_value, unpack_values
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, decode_task, encode_task
 from greenworker.protocol.pidbox import REPLY_EXCHANGE, decode_command, encode_reply
-from greenworker.protocol.proofs import parse_stored_proofs
 from greenworker.protocol.results import ResultMeta, decode_meta, encode_meta
 from greenworker.protocol.serialization import decode, encode
 from greenworker.protocol.signing import check_signature, sign
@@ -57,7 +58,6 @@ from greenworker.supervisor.web.access import Access
 from greenworker.supervisor.web.overview import Overview, Totals
 from greenworker.supervisor.web.routes import HttpRoutes
 from greenworker.supervisor.web.server import HttpServer
-from greenworker.worker.learned_limits import parse_services
 
 ACCEPT = ("json", "yaml", "msgpack")  # all formats that cannot execute code
 LIMITS = Limits(max_body_bytes=100_000, max_headers=100, max_depth=50)

@@ -24,6 +24,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import greenlet
+from greenworker.isolation.children.limits import ChildLimits
+from greenworker.isolation.placement.verdicts import Cause
 
 from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
@@ -41,8 +43,6 @@ from greenworker.execution.outcome import Succeeded
 from greenworker.execution.request import Move, Request, Stage
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.state_table import StateTable
-from greenworker.isolation.children.limits import ChildLimits
-from greenworker.isolation.placement.verdicts import Cause
 from greenworker.limits.breaker import Breaker, BreakerRule
 from greenworker.limits.client import LimitClient
 from greenworker.limits.keyed import KeyedLimit

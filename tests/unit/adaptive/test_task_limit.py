@@ -4,10 +4,10 @@ import math
 from statistics import mean
 
 import pytest
+from greenworker.protocol.proofs import Proof
 
 from greenworker.adaptive.policy import Verdict
 from greenworker.base.observations import Swallowed
-from greenworker.protocol.proofs import Proof
 from tests.support.scheduling.backlogs import FLOOR, FULL_RATE, MB, Backlog, PolledLock, Server
 from tests.support.tiers import quick_only
 

@@ -4,6 +4,7 @@ import re
 from dataclasses import replace
 
 import pytest
+from greenworker.isolation.placement.failures import REFUSAL, Symptom
 
 from greenworker.cli.next_step import Proposal, as_ini, command_line, propose
 from greenworker.control.checkup import mask_arguments
@@ -12,7 +13,6 @@ from greenworker.diagnosis.losses import check_locks, check_losses
 from greenworker.diagnosis.model import max_running
 from greenworker.diagnosis.tasks import summarize_tasks
 from greenworker.diagnosis.vitals import NodeVitals
-from greenworker.isolation.placement.failures import REFUSAL, Symptom
 from greenworker.scheduling.tally import Bursts, RunTally
 from tests.support.diagnosis import summary, with_facts
 

@@ -1,12 +1,12 @@
 """``doctor`` says that a task blocks only if ``auto`` would move it."""
 
 import pytest
+from greenworker.isolation.placement.verdicts import UNDECIDED, Cause, Place, Verdict
 
 from greenworker.control.checkup import _green_outlook
 from greenworker.diagnosis.facts import TaskFacts
 from greenworker.diagnosis.tasks import summarize_tasks
 from greenworker.diagnosis.workers import check_isolation
-from greenworker.isolation.placement.verdicts import UNDECIDED, Cause, Place, Verdict
 from tests.support.diagnosis import summary, with_facts
 
 

@@ -1,8 +1,8 @@
 """What counts as a task's own blocking time."""
 
 import pytest
-
 from greenworker.isolation.placement.blocks import WAITING_RUNS
+
 from tests.support import speed
 from tests.support.greenproc import run_patched
 from tests.support.programs import load_program

@@ -7,11 +7,11 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-
-from greenworker.isolation.children.channel import Usage
 from greenworker.isolation.children.limits import ChildLimits
 from greenworker.isolation.children.sizes import ChildSizes
 from greenworker.isolation.placement.verdicts import Cause
+
+from greenworker.isolation.children.channel import Usage
 from greenworker.scheduling.gates.child import ChildGate
 from greenworker.scheduling.pacer import Batch
 from greenworker.scheduling.waits import CHILD, HEAD_START

@@ -10,8 +10,8 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-
 from greenworker.green.block_timer import HubBlockTimer
+
 from greenworker.green.stacks import blocking_hint, format_frame, thread_stack
 from greenworker.watchdog.preemption import find_request
 

@@ -6,13 +6,13 @@ from datetime import UTC, datetime
 from functools import partial
 
 import pytest
+from greenworker.protocol.proofs import Proof
+from greenworker.worker.learned_limits import PROOFS, SAVE_INTERVAL, SERVICES, LearnedLimits
+from greenworker.worker.learned_store import LearnedStore
 
 from greenworker.app.services import learned_entries
 from greenworker.base.units import DAY, HOUR
-from greenworker.protocol.proofs import Proof
 from greenworker.settings import load_settings
-from greenworker.worker.learned_limits import PROOFS, SAVE_INTERVAL, SERVICES, LearnedLimits
-from greenworker.worker.learned_store import LearnedStore
 from tests.support.broker import queue_file
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.polling import wait_until

@@ -4,9 +4,9 @@ import os
 from pathlib import Path
 
 import pytest
+from greenworker.isolation.children.sizes import ChildSizes
 
 from greenworker.isolation.children import sizes
-from greenworker.isolation.children.sizes import ChildSizes
 
 
 class Child:

@@ -5,9 +5,9 @@ import sys
 from types import ModuleType, SimpleNamespace
 
 import pytest
-
 from greenworker.isolation.placement.choices import describe_change, globals_versions
 from greenworker.isolation.placement.task_code import CallGraph
+
 from greenworker.sharing.source import ProjectCode
 
 SOURCE = """

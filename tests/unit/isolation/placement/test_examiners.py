@@ -3,7 +3,6 @@
 from types import SimpleNamespace
 
 import pytest
-
 from greenworker.isolation.placement.examiners import Examiners
 from greenworker.isolation.placement.profiles import Profile
 from greenworker.isolation.placement.verdicts import Cause, Verdict

@@ -6,9 +6,9 @@ import time
 from importlib.machinery import PathFinder
 
 import pytest
-
 from greenworker.isolation.placement import footprints
 from greenworker.isolation.placement.footprints import RunningCode
+
 from greenworker.sharing.source import ProjectCode
 
 

@@ -1,7 +1,6 @@
 """How long the first green run of a name keeps the others waiting."""
 
 import pytest
-
 from greenworker.isolation.placement.head_start import HeadStarts
 from greenworker.isolation.placement.profiles import Profile
 from greenworker.isolation.placement.verdicts import Cause, Verdict

@@ -3,9 +3,9 @@
 from pathlib import Path
 
 import pytest
+from greenworker.isolation.placement.modes import isolation_modes
 
 from greenworker import App
-from greenworker.isolation.placement.modes import isolation_modes
 from greenworker.settings import load_settings
 
 

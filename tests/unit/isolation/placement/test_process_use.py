@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 from celery import Celery
 from django.utils.functional import SimpleLazyObject
+from greenworker.isolation.placement.task_code import gevent_use, process_use
 
 from greenworker import App
-from greenworker.isolation.placement.task_code import gevent_use, process_use
 
 
 def use_in(source: str) -> str:

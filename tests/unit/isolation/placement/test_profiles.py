@@ -3,12 +3,12 @@
 import random
 
 import pytest
-
-from greenworker.isolation.children.channel import Usage
 from greenworker.isolation.placement.blocks import Blocks
 from greenworker.isolation.placement.failures import BAD_HOST, HANG, REFUSAL, Failures, Symptom
 from greenworker.isolation.placement.profiles import ChildRuns, Examination, Profile, WarmUp
 from greenworker.isolation.placement.verdicts import Cause, Verdict
+
+from greenworker.isolation.children.channel import Usage
 
 BUG = Symptom("KeyError")
 

@@ -4,11 +4,11 @@ import logging
 from pathlib import Path
 
 import pytest
-
-from greenworker.base.resources import idle_seconds
 from greenworker.isolation.placement.profiles import Profile
 from greenworker.isolation.placement.saturation import ADVICE_DELAY, Saturation
 from greenworker.isolation.placement.verdicts import Cause, Verdict
+
+from greenworker.base.resources import idle_seconds
 
 
 class Machine:

@@ -7,6 +7,8 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
+from greenworker.isolation.placement.failures import BAD_HOST, HANG
+from greenworker.isolation.placement.symptoms import hang_symptom, symptom_of
 
 from greenworker.adaptive.policy import ConcurrencyPolicy, Observed
 from greenworker.base.host_failures import INTERRUPTED
@@ -14,8 +16,6 @@ from greenworker.base.observations import CallEnded, CallStarted
 from greenworker.errors import WorkerLostError
 from greenworker.execution.outcome import Failed
 from greenworker.integrations.calls.observer import failure_in
-from greenworker.isolation.placement.failures import BAD_HOST, HANG
-from greenworker.isolation.placement.symptoms import hang_symptom, symptom_of
 
 ERRORS = {
     "pika": "concurrent poll() invocation",

@@ -6,7 +6,6 @@ import time
 from itertools import permutations
 
 import pytest
-
 from greenworker.isolation.placement import footprints
 from greenworker.isolation.placement.candidates import Candidates
 from greenworker.isolation.placement.decisions import Setup
@@ -16,6 +15,7 @@ from greenworker.isolation.placement.table import Project, VerdictTable
 from greenworker.isolation.placement.verdict_file import VerdictFile, from_rows, to_rows
 from greenworker.isolation.placement.verdict_history import merge
 from greenworker.isolation.placement.verdicts import FAILING_POOL, OWN_CONNECTIONS, Cause, Verdict
+
 from greenworker.sharing.hazards import CHANGED, NO_LINE, Hazard, Hazards
 from greenworker.sharing.source import FunctionSource, ProjectCode, _read_lines
 

@@ -3,11 +3,11 @@
 import random
 
 import pytest
-
-from greenworker.base.units import DAY, HOUR
 from greenworker.isolation.placement.decisions import Setup, decide
 from greenworker.isolation.placement.verdict_file import from_rows, to_rows
 from greenworker.isolation.placement.verdicts import FIXED, LEARNED, SENT_BACK, UNDONE, Cause, Place, Verdict
+
+from greenworker.base.units import DAY, HOUR
 from greenworker.sharing.hazards import CHANGED, NO_LINE, Hazard
 
 PREFORK = Setup(is_prefork=True)

@@ -1,6 +1,7 @@
 """What a worker tells its supervisor every second is bounded."""
 
 from greenworker.isolation.placement.verdicts import Cause, Verdict
+
 from greenworker.protocol.metrics import MAX_SERIES
 from greenworker.worker.process.inspector import summarize_isolation
 

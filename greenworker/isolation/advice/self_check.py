@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from greenworker.isolation.placement.refreshes import find_refreshes
-from greenworker.isolation.placement.task_code import process_use, task_version
+from greenworker.isolation.advice.refreshes import find_refreshes
+from greenworker.isolation.advice.task_code import process_use
 from greenworker.isolation.repairs.resets import reset_attributes
 from greenworker.sharing.self_check import (
     SAMPLE_MODULE,
@@ -56,7 +56,6 @@ def check_readers() -> str | None:
         ReaderCheck("refreshed globals", _refreshed_globals, expected=refreshed),
         ReaderCheck("reset attributes", _reset_attributes, expected=["cursor", "file", "is_open", "session"]),
         ReaderCheck("use of processes", _use_of_processes, expected="multiprocessing.Pool"),
-        ReaderCheck("number of versions", _count_versions, expected=2),
     )
     return first_failure(checks)
 
@@ -80,12 +79,3 @@ def _reset_attributes() -> list[str]:
 def _use_of_processes() -> str:
     sample = load_sample(FORKING_TASK)
     return process_use(_as_task(sample["render"]))
-
-
-def _count_versions() -> int:
-    """Count the versions of a task that is loaded twice and then edited."""
-    versions = set()
-    for result in ("a + b", "a + b", "a - b"):
-        sample = load_sample(f"def compute(a, b): return {result}")
-        versions.add(task_version(_as_task(sample["compute"])))
-    return len(versions)

@@ -1,4 +1,4 @@
-"""What the code of tasks shows without running it: whether it starts processes or uses gevent, and its version.
+"""What the code of tasks shows without running it: which functions it names, and whether it starts processes.
 
 A task's own code is its function, its methods that it calls, and the functions of the same module that those name.
 
@@ -11,19 +11,13 @@ import functools
 import inspect
 import sys
 import types
-import zlib
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from greenworker.green.patching import GREEN_POOLS
-from greenworker.green.unpatching import is_patched_by_project
 from greenworker.sharing.source import ProjectCode
 
-GEVENT_NAMES = frozenset({"spawn", "spawn_n", "Timeout", "with_timeout", "Pool", "Group", "GreenPool"})
 _POOLS = ("Pool", "Process", "Manager")
 # A library, and the names in it that start processes
 LIBRARIES = {
@@ -50,79 +44,6 @@ def process_use(task: Any) -> str:
     return ""
 
 
-def gevent_use(task: Any) -> bool:
-    """Return whether the task names greenlets or timeouts of gevent or eventlet, and children would not be patched."""
-    for function in () if is_patched_by_project() else own_functions(task):
-        names = names_in(function.__code__)
-        if names & GEVENT_NAMES:
-            values = [function.__globals__.get(name) for name in names & GEVENT_NAMES]
-            modules = {str(each.__module__) for each in values if issubclass(type(each), type | FunctionType)}
-            modules.update(map(_lazy_name, values))
-            if any(name.partition(".")[0] in GREEN_POOLS for name in names | modules):
-                return True
-    return False
-
-
-def code_version(project: ProjectCode) -> str:
-    """Return a checksum of the project's source and the installed versions, which is the same in any folder.
-
-    Tasks often import modules only when they run, so it covers the whole folder of each module that is loaded.
-    """
-    folders = {Path(scope["__file__"]).parent for scope in _loaded_scopes(project)}
-    parts = {path.name for folder in sys.path for path in Path(folder).glob("*.dist-info")}
-    for folder in folders:
-        for path in folder.glob("*.py"):
-            with suppress(OSError):  # then no task can import it either
-                parts.add(f"{path.name} {zlib.crc32(path.read_bytes())}")
-    return f"{zlib.crc32(ascii(sorted(parts)).encode()):08x}"
-
-
-def task_version(task: Any) -> str:
-    """Return a checksum of the instructions and names in a task's own code."""
-    parts = [(each.__code__.co_code, each.__code__.co_names) for each in own_functions(task)]
-    return f"{zlib.crc32(ascii(sorted(parts)).encode()):08x}"
-
-
-class CallGraph:
-    """Follows a task's calls by name alone, so a call of ``send`` leads to all the project's methods of that name.
-
-    It has only the modules that are loaded at its creation, so its answers do not depend on what has run since.
-    """
-
-    def __init__(self, tasks: Mapping[str, Any], project: ProjectCode) -> None:
-        self._tasks = tasks
-        self._project = project
-        self._scopes = _loaded_scopes(project)
-
-    def can_reach(self, task: str, function_name: str) -> bool:
-        """Return whether a task may call a function. A call through a registry or ``getattr`` does not show."""
-        pending = set(own_functions(self._tasks[task]))
-        seen: set[FunctionType] = set()
-        while pending:
-            function = pending.pop()
-            seen.add(function)
-            names = names_in(function.__code__)
-            if function_name in names or function_name == function.__code__.co_name:
-                return True
-            pending.update(each for name in names for each in self._functions.get(name, ()) if each not in seen)
-        return False
-
-    @functools.cached_property
-    def _functions(self) -> dict[str, set[FunctionType]]:
-        """The project's functions and methods, by the names that they are called by."""
-        members = [member for scope in self._scopes for member in scope.copy().items()]
-        classes = {id(value): value for _, value in members if issubclass(type(value), type)}
-        members += [member for kind in classes.values() for member in vars(kind).copy().items()]
-        members += [(each.__name__, each) for task in self._tasks.values() for each in own_functions(task)]
-        functions: dict[str, set[FunctionType]] = defaultdict(set)
-        for name, value in members:
-            function = value.__func__ if type(value) in (MethodType, staticmethod, classmethod) else value
-            if type(function) is FunctionType:
-                found = [each for each in (function, *enclosed(function)) if type(each) is FunctionType]
-                functions[name].update(each for each in found if is_projects(each.__globals__, self._project))
-        return functions
-
-
 def reachable_functions(tasks: Mapping[str, Any], project: ProjectCode) -> dict[str, set[FunctionType]]:
     """Return each task's own code, and all functions of the project that it names, directly or through others."""
 
@@ -141,11 +62,10 @@ def reachable_functions(tasks: Mapping[str, Any], project: ProjectCode) -> dict[
     return found
 
 
-def named_globals(function: FunctionType, imported: Iterable[Any] = ()) -> list[Any]:
-    """Return the globals that a function names, in its own module and in the modules that it names or imports."""
+def named_globals(function: FunctionType) -> list[Any]:
+    """Return the globals that a function names, in its own module and in the modules that it names."""
     names = names_in(function.__code__)
     values = {id(each): each for each in (function.__globals__.get(name, sys.modules.get(name)) for name in names)}
-    values.update((id(each), each) for each in imported)
     modules = [each for each in values.values() if type(each) is ModuleType]
     for module in modules:  # which grows meanwhile
         members = {id(vars(module)[name]): vars(module)[name] for name in names if name in vars(module)}
@@ -157,12 +77,6 @@ def named_globals(function: FunctionType, imported: Iterable[Any] = ()) -> list[
 def names_in(code: CodeType) -> set[str]:
     """Return the globals, attributes and imports that the code names."""
     return set(code.co_names).union(*(names_in(each) for each in code.co_consts if isinstance(each, CodeType)))
-
-
-def _loaded_scopes(project: ProjectCode) -> list[dict[str, Any]]:
-    """Return the globals of each of the project's modules that has been imported."""
-    scopes = [vars(module) for module in list(sys.modules.values()) if type(module) is ModuleType]
-    return [scope for scope in scopes if is_projects(scope, project)]
 
 
 def is_projects(scope: Mapping[str, Any], project: ProjectCode) -> bool:

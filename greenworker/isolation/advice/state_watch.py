@@ -35,7 +35,7 @@ class WorkerWatch(Middleware):
         self._is_monitoring = self._watch.start_monitoring()
         if not self._is_monitoring:
             reason = "that needs Python 3.12" if MONITORING is None else "other tools occupy sys.monitoring"
-            logger.info("Green runs are not watched for shared state: %s. Only runs in children are examined", reason)
+            logger.info("Green runs are not watched for shared state: %s", reason)
 
     def runs(self) -> Counter[str]:
         """Return how many runs of each task name have been watched."""

@@ -1,6 +1,6 @@
 """Finds the tasks that use a global which another task refreshes, such as a table of exchange rates, from their code.
 
-Such tasks must run in the same processes. Runs cannot show that in time: the refresh may only come once a day.
+Such tasks must run in the same processes. Runs cannot show that: the refresh may only come once a day.
 
 It follows the project's functions by name, but not the methods of objects. See ``task_code`` for the rule on proxies.
 """
@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-from greenworker.isolation.placement.task_code import named_globals, names_in, reachable_functions
+from greenworker.isolation.advice.task_code import named_globals, names_in, reachable_functions
 from greenworker.sharing import objects
 from greenworker.sharing.sites import CHANGING_CALLS, may_change_state
 from greenworker.sharing.source import ProjectCode

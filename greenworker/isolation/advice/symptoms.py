@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from greenworker.adaptive.policy import Observed
 from greenworker.base.host_failures import CERTAIN, INTERRUPTED, host_failure
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
 from greenworker.execution.request import Request
-from greenworker.isolation.placement.failures import BAD_HOST, HANG, REFUSAL, Symptom
 from greenworker.limits.verdict import with_causes
 from greenworker.protocol.display import safe_str
 
@@ -32,9 +33,20 @@ REJECTED_MAIL = ("SMTPDataError", "SMTPRecipientsRefused")  # the server's verdi
 STATUS_ERRORS = ("HTTPError", "HTTPStatusError", "ClientResponseError")  # from urllib, and from raise_for_status
 
 
+class Symptom(NamedTuple):
+    """How a run has gone wrong. ``kind`` is usually the name of an exception's class."""
+
+    kind: str
+    is_sign: bool = False  # of sharing. The kind is then the words in the error that point to it
+
+
+REFUSAL = Symptom("a refusal by a service")
+BAD_HOST = Symptom("a remote host's failure")
+
+
 def symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
     """Return how a run has gone wrong, even if the task has caught the error, or None if it went well."""
-    observed = getattr(request.run, "observed", None)  # only green pools observe
+    observed = getattr(request.run, "observed", None)
     if observed is None:
         if type(outcome) is Succeeded:
             return None
@@ -47,17 +59,11 @@ def symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
     if symptom is None or symptom.is_sign:
         return symptom
     if request.child is not None and request.child.crashed:
-        return symptom._replace(is_contained=True)
+        return symptom
     if _is_hosts_fault(outcome, observed):
         symptom = BAD_HOST
     is_servers_fault = observed.has_server_error or symptom.kind in REJECTED_MAIL
     return REFUSAL if is_servers_fault else symptom
-
-
-def hang_symptom(request: Request) -> Symptom:
-    """Return the symptom of a run that does not end, which may only be waiting for a host's answer."""
-    observed = getattr(request.run, "observed", None)
-    return BAD_HOST if observed is not None and observed.unanswered else HANG
 
 
 def _is_hosts_fault(outcome: Outcome, observed: Observed) -> bool:
@@ -84,9 +90,7 @@ def _own_symptom(outcome: Outcome, observed: Observed) -> Symptom | None:
     if isinstance(outcome, Retried) and _is_polling(outcome, observed):
         return None
     if isinstance(outcome, Failed | Retried | TimedOut):
-        kind = type(outcome.error).__name__
-        is_contained = "TimeLimit" in kind or kind == "WorkerLostError"  # the latter after sys.exit
-        return _sign_of(outcome.error) or Symptom(kind, is_contained=is_contained)
+        return _sign_of(outcome.error) or Symptom(type(outcome.error).__name__)
     return swallowed_symptom(observed)
 
 

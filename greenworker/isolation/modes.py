@@ -1,0 +1,119 @@
+"""Where each task name runs: in a green thread of the worker's own process, or in a child process.
+
+Rule: that follows from the configuration alone, and never changes while the worker runs.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from greenworker.app.app import App
+from greenworker.app.limits import BUILTIN_PREFIX
+from greenworker.app.send.routes import find_pattern
+from greenworker.base.patterns import pattern_for
+from greenworker.settings.baseline import PREFORK
+from greenworker.settings.named import AUTO, GREEN, PROCESS, TaskPatternSettings
+
+MAP_TASKS = ("celery.map", "celery.starmap")  # ``chunks`` sends these too
+
+
+class Mode(NamedTuple):
+    """``isolation`` is GREEN or PROCESS. It ``is_stated`` if a setting has that value, and no default has led to it."""
+
+    isolation: str
+    reason: str
+    is_stated: bool = False
+    is_own: bool = False  # the task's option or its section has decided
+
+    @property
+    def is_declared_safe(self) -> bool:
+        return self == THREAD_SAFE
+
+
+FOR_PREFORK = Mode(PROCESS, "the project was written for prefork")
+ASKS_FOR_PROCESS = Mode(PROCESS, "-c 1 or max_tasks_per_child = 1 asks for a process")
+ONE_PROCESS = Mode(GREEN, "the project runs its tasks in one process")
+THREAD_SAFE = Mode(GREEN, "--thread-safe or begins_green is set")
+RUNS_OTHER_TASKS = Mode(PROCESS, "it runs the code of other tasks, and some of those need a child process")
+LIKE_OWN_TASKS = "so do all of the project's tasks"
+
+
+class Modes:
+    """The modes of an App's tasks. As a container, it has the task names that run in children."""
+
+    def __init__(self, app: App, *, may_fork: bool = True) -> None:
+        """Without ``may_fork``, all tasks run in the worker."""
+        self._app = app
+        self._may_fork = may_fork
+        self.default = self._resolve(None, app.settings.task.begins_green)
+        own = {name: self._configured(name) for name in app.tasks if not name.startswith(BUILTIN_PREFIX)}
+        places = {mode.isolation for mode in own.values()} or {self.default.isolation}
+        built_in = [name for name in (*app.tasks, *app.tasks.builtin) if name not in own]
+        self.by_name = own | {name: self._built_in(name, places) for name in built_in}
+        places |= {mode.isolation for mode in self.by_name.values()}
+        self.has_children = PROCESS in places
+        self.has_green_tasks = GREEN in places or _has_batches(app)
+
+    def __contains__(self, name: object) -> bool:
+        return self.of(str(name)).isolation == PROCESS
+
+    def of(self, name: str) -> Mode:
+        """Return a task's mode. One that a boot step has registered after the start has the default."""
+        return self.by_name.get(name, self.default)
+
+    def _configured(self, name: str) -> Mode:
+        section = self._section(name)
+        isolation = section.isolation or self._app.tasks[name].given.get("isolation")
+        if section.begins_green is None:
+            return self._resolve(isolation, self._app.settings.task.begins_green)
+        mode = self._resolve(isolation, section.begins_green)
+        return mode._replace(is_own=True) if mode == FOR_PREFORK else mode
+
+    def _section(self, name: str) -> TaskPatternSettings:
+        """A wildcard such as ``*`` is meant for the project's tasks, and does not vouch for the built-in ones."""
+        sections = self._app.settings.tasks
+        pattern = find_pattern(sections, name)
+        if pattern is None or (name.startswith(BUILTIN_PREFIX) and not pattern.startswith(BUILTIN_PREFIX)):
+            return TaskPatternSettings()
+        return sections[pattern]
+
+    def _resolve(self, own: str | None, is_thread_safe: bool) -> Mode:
+        """Return the mode of a task whose option or section has the isolation ``own``."""
+        settings = self._app.settings
+        if not self._may_fork:
+            return ONE_PROCESS
+        isolation = own or settings.task.isolation
+        is_set = own is not None or settings.origin("task", "isolation").is_set_by_operator
+        if is_set and isolation != AUTO:
+            return Mode(isolation, f"isolation = {isolation}", is_stated=True, is_own=own is not None)
+        if isolation == PROCESS:
+            return ASKS_FOR_PROCESS
+        if is_thread_safe:
+            return THREAD_SAFE
+        return FOR_PREFORK if settings.celery_pool == PREFORK else ONE_PROCESS
+
+    def _built_in(self, name: str, places: set[str]) -> Mode:
+        """``places`` are those of the project's tasks."""
+        section = self._section(name)
+        if section.isolation or section.begins_green is not None:
+            return self._configured(name)
+        if name in MAP_TASKS and PROCESS in places:
+            return RUNS_OTHER_TASKS
+        if self.default.isolation in places:
+            return self.default
+        return Mode(min(places), LIKE_OWN_TASKS)
+
+
+def ini_lines(name: str, isolation: str) -> str:
+    """Return the section that sets a task's isolation."""
+    return f"[task {pattern_for(name)}]\nisolation = {isolation}"
+
+
+def name_ini_lines(name: str, isolation: str) -> str:
+    """Like ``ini_lines``, for the log, which keeps each message on one line."""
+    return f"add the lines '[task {pattern_for(name)}]' and 'isolation = {isolation}' to the worker's INI file"
+
+
+def _has_batches(app: App) -> bool:
+    """Return whether a task uses celery-batches, whose batches always run in the worker."""
+    return any(hasattr(getattr(task, "celery", None), "flush_every") for task in app.tasks.values())
