@@ -27,11 +27,7 @@ import h11
 import msgpack
 from amqp.exceptions import AMQPError
 from amqp.method_framing import frame_handler
-from greenworker.protocol.learned import LearnedRow, current_rows, pack_value, unpack_values
-from greenworker.protocol.proofs import parse_stored_proofs
-from greenworker.worker.learned_limits import parse_services
 
-from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.app.remote.commands import ArgumentsError
 from greenworker.broker.amqp.beat import stock_message
 from greenworker.broker.amqp.channel import Settlements, _QueueSink
@@ -238,48 +234,6 @@ def events_and_results(data: bytes) -> None:
             read(decode(data, "application/json", "utf-8", ACCEPT))
 
 
-# --- what workers have learned ---------------------------------------------------------------------------------------
-
-
-def learned_rows(data: bytes) -> None:
-    """Parse the entries on the broker, one in each line."""
-    rows = current_rows(data.decode(errors="replace").split("\n"), AT.timestamp())
-    assert all(row.entry for row in rows.values())
-    _begin_with(dict(unpack_values(rows.values(), "limits")))
-
-
-def learned_limits(data: bytes) -> None:
-    """Parse the JSON values of those entries, which mutations of the compressed text hardly reach."""
-    try:
-        values = json.loads(data)
-    except (ValueError, RecursionError):
-        return
-    if isinstance(values, dict):
-        _begin_with(values)
-
-
-def _begin_with(values: Mapping[str, Any]) -> None:
-    """Use the values as services' limits and as proofs, and start a run of each task name."""
-    now = AT.timestamp()
-    policy = ConcurrencyPolicy(floor=2, memory_budget=1 << 30, clock_offset=now, log=lambda text: None)
-    policy.restore(parse_services(values, now))
-    for name, stored in parse_stored_proofs(values, now).items():
-        policy.borrow_proof(name, stored)
-    for name in values:
-        task = policy.add_task(name, 100)
-        task.running = 1
-        policy.on_started(task, 0.0)
-        assert 1 <= policy.explain(task, 0.0)[0] <= 100
-
-
-_TIMES = dict.fromkeys(("used_at", "succeeded_at", "saved_at"), AT.timestamp())
-_LEARNED = {
-    "shop.add": {"concurrency": 20, "total": 40.5, "usual_seconds": 2.0, **_TIMES},
-    "mail:25": {"ceiling": 8, "confirmations": 2, "mail_senders": ["shop.add"], **_TIMES},
-}
-_ENTRIES = [LearnedRow(AT.timestamp(), pack_value(value), "limits", key).entry for key, value in _LEARNED.items()]
-
-
 # --- seeds -----------------------------------------------------------------------------------------------------------
 
 
@@ -453,7 +407,5 @@ TARGETS: Mapping[str, Target] = {
         (b"\n", b"[", b"]", b" = ", b"\n  ", b"999999999999", b"\0", b"\xff", b"%(x)s", b"1h"),
     ),
     "control_command": Target(control_command, _commands(), _TEXTS),
-    "learned_rows": Target(learned_rows, ["\n".join(_ENTRIES).encode()], (*_TEXTS, b" ", b"\n", b"nan")),
-    "learned_limits": Target(learned_limits, [json.dumps(_LEARNED).encode()], (*_TEXTS, b"NaN", b"9" * 400)),
     "events_and_results": Target(events_and_results, _documents(), _TEXTS),
 }

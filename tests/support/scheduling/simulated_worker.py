@@ -24,8 +24,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import greenlet
-from greenworker.isolation.children.limits import ChildLimits
-from greenworker.isolation.placement.verdicts import Cause
 
 from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
@@ -43,6 +41,7 @@ from greenworker.execution.outcome import Succeeded
 from greenworker.execution.request import Move, Request, Stage
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.state_table import StateTable
+from greenworker.isolation.advice.examinations import Examinations
 from greenworker.limits.breaker import Breaker, BreakerRule
 from greenworker.limits.client import LimitClient
 from greenworker.limits.keyed import KeyedLimit
@@ -71,7 +70,6 @@ from greenworker.scheduling.side_queues.listing import SideQueueListing
 from greenworker.scheduling.stats import Statistics
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution.fakes import make_app, make_executor
-from tests.support.execution.placement import make_placement
 from tests.support.scheduling.dispatch_bench import IdleMover, make_side_queues
 
 HELD, OTHER = "tests.add", "tests.other"
@@ -450,13 +448,11 @@ class Worker:
         return limiter
 
     def _make_child_gate(self) -> Gate:
-        limits = ChildLimits(lambda: 2, None)
-        timer = FakeTimer(self.world.clock)
-        placement = make_placement({HELD: Cause.SETTING}, limits, self.world.folder, timer, is_prefork=False)
         return ChildGate(
-            pool=SimpleNamespace(acquire=lambda: SimpleNamespace(is_enlarged=False)),
-            placement=placement,
-            statistics=self.statistics,
+            names={HELD},
+            pool=SimpleNamespace(acquire=lambda preferred: SimpleNamespace()),
+            allowance=SimpleNamespace(children=lambda: 2, update=lambda now: None),
+            examinations=Examinations(2, lambda hazard: None, can_examine=False),
             timer=self.world.timer,
             restart=None,
         )
