@@ -20,6 +20,7 @@ COMMITS = {
     "0.8.0": "a1019ce7",
     "0.9.0": "2bcbfaab",
     "0.10.0": "bb15c987",
+    "0.11.0": "7eb9b22c",
 }
 RELEASES = tuple(COMMITS)  # oldest first
 
