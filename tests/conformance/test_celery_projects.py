@@ -23,17 +23,14 @@ import pytest
 from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_client import celery_client
 from tests.support.celery_compat.celery_worker import CeleryWorker
-from tests.support.celery_compat.configurations import CONFIGURATIONS, FAST, TRACER, Configuration, read_runs
-from tests.support.celery_compat.promotion import causes_of, green_names, promote
+from tests.support.celery_compat.configurations import CONFIGURATIONS, FAST, GREEN, PROCESS, TRACER, Configuration
 from tests.support.polling import wait_until
-from tests.support.scene import Scene
 from tests.support.servers import rabbitmq, redis_server
 from tests.support.worker import REPOSITORY, Worker, imported_ini
 
 HOOKS = {"before_start", "on_success", "on_retry", "on_failure", "after_return"}
 SIGNALS = {"prerun", "postrun", "success", "failure", "retry", "revoked", "internal_error"}
 PROJECT = "tests.support.projects.everything"
-PROJECT_FILE = "tests/support/projects/everything.py"  # a copy in the worker's folder hides the repository's
 CLIENT = "tests.support.projects.everything_client"
 ID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
@@ -148,39 +145,11 @@ BETTER = {
     "waits for another, allowed": Better(2, "the same"),
     "waits for another, denied": Better(2, "the same, so nothing speaks against it"),
 }
-# Arguments with which a task succeeds at once, so that its name can go green before the checks
-WARM_UP = {
-    f"{PROJECT}.add": (1,),
-    f"{PROJECT}.total": ([1],),
-    f"{PROJECT}.untyped": (1,),
-    f"{PROJECT}.shared": (1,),
-    f"{PROJECT}.request": (),
-    f"{PROJECT}.outer": (1,),
-    f"{PROJECT}.reports": (),
-    f"{PROJECT}.retries": ("countdown",),
-    f"{PROJECT}.retries_by_itself": ("OSError", 0),
-    f"{PROJECT}.replaced": ("task",),
-    f"{PROJECT}.makes_chord": (1,),
-    f"{PROJECT}.waits_for": (1,),
-    f"{PROJECT}.waits_allowed": (1,),
-    f"{PROJECT}.waits_denied": (1,),
-    f"{PROJECT}.old_errback": ("no task",),
-    f"{PROJECT}.bound_errback": ("no task",),
-    f"{PROJECT}.fails": ("not this time",),
-    f"{PROJECT}.fails_late": ("not this time",),
-    f"{PROJECT}.fails_unacked": ("not this time",),
-    f"{PROJECT}.comes_again": ("not this time",),
-    f"{PROJECT}.sleeps": (0,),
-    f"{PROJECT}.hard_limit": (0,),
-    f"{PROJECT}.soft_limit": (0,),
-    f"{PROJECT}.swallows": (0,),
-    f"{PROJECT}.computes": (0,),
-}
-WARM_UP_WITH_HOOKS = {
-    f"{PROJECT}.annotated": (1,),
-    f"{PROJECT}.has_own_request": ("succeeds",),
-    f"{PROJECT}.has_own_strategy": (1,),
-}
+# Workflows, retries and errbacks then cross between the worker and its children, in both directions.
+GREEN_IF_MIXED = [
+    f"{PROJECT}.{name}"
+    for name in ("add", "outer", "retries", "replaced", "fails", "soft_limit", "waits_for", "bound_errback")
+]
 
 
 @pytest.fixture(scope="module")
@@ -193,16 +162,15 @@ def prefork(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     return results, journal_of(place)
 
 
-@pytest.mark.quick_cases("fast path, begins green")
-@pytest.mark.timeout(420)  # longer than the warm-up and the client wait, so that a missing result is named
+@pytest.mark.quick_cases("fast path, mixed")
+@pytest.mark.timeout(300)  # longer than the client waits, so that a missing result is named
 @pytest.mark.parametrize(
     ("way", "variant"),
     [
         *((way, "") for way in CONFIGURATIONS),
-        (Configuration(FAST, "green"), "signals"),  # receivers keep a task on the fast path, but end batched results
-        pytest.param(Configuration(FAST, "process"), "signals", marks=pytest.mark.full),
-        pytest.param(Configuration(FAST, "auto"), "signals", marks=pytest.mark.full),
-        (Configuration(TRACER, "green"), "imported settings"),
+        (Configuration(FAST, GREEN), "signals"),  # receivers keep a task on the fast path, but end batched results
+        pytest.param(Configuration(FAST, PROCESS), "signals", marks=pytest.mark.full),
+        (Configuration(TRACER, GREEN), "imported settings"),
     ],
     ids=str,
 )
@@ -217,56 +185,17 @@ def test_every_check_matches_celery(
         place["PROJECT_HOOKS"] = variant or "none"
         exempt, absent = (NEED_A_HOOK, HOOKS) if variant else (NEED_A_HOOK + NEED_A_RECEIVER, HOOKS | SIGNALS)
     app = ["-C", str(imported_ini(folder, PROJECT, place))] if variant == "imported settings" else ["-A", PROJECT]
-    children = [] if way.isolation == "auto" else ["--children", "12"]  # enough for the tasks that wait for others
-    worker = Worker(folder, arguments=[*app, *way.arguments, *children], environ=place | way.environ(folder))
+    arguments = [*app, *way.arguments, "-c", "12"]  # enough for the tasks that wait for others
+    worker = Worker(folder, ini=way.sections(GREEN_IF_MIXED), arguments=arguments, environ=place | way.environ(folder))
     with worker:
-        way.warm_up(scene_of(place, request), folder, WARM_UP if way.path == FAST else WARM_UP | WARM_UP_WITH_HOOKS)
         results = run_client(place, exempt)
     compare_all(subtests, answers((results, journal_of(place))), answers(prefork, absent), exempt)
-    way.assert_taken(folder, worker.pid)
-
-
-@pytest.mark.full
-@pytest.mark.timeout(600)
-def test_every_check_matches_celery_after_deploys(
-    subtests: pytest.Subtests, request: pytest.FixtureRequest, prefork: Run, tmp_path: Path
-) -> None:
-    """Each release has a folder and a state directory of its own, and starts when the previous one has stopped."""
-    place = environment(tmp_path / "project", request)
-    scene = scene_of(place, request)
-    way = Configuration(TRACER, "auto")
-    calls = WARM_UP | WARM_UP_WITH_HOOKS
-    source = (REPOSITORY / PROJECT_FILE).read_text()
-    results = {}
-
-    def release(name: str, files: Mapping[str, str]) -> Worker:
-        return Worker(tmp_path / name, app=PROJECT, files=files, environ=place | way.environ(tmp_path / name))
-
-    with release("first", {PROJECT_FILE: source}):
-        promote(scene, calls)
-
-    edited = {PROJECT_FILE: f"{source}\nRELEASE = 2\n"}
-    with release("edited", edited) as worker:
-        assert causes_of(scene, calls) == dict.fromkeys(calls, "changed")
-        results["while the names are examined again"] = run_client(place)
-        way.warm_up(scene, worker.folder, calls)
-        results["once they are green again"] = run_client(place)
-        green = green_names(scene) & calls.keys()  # some checks fail or block, which sends their names to children
-    way.assert_taken(worker.folder, worker.pid)
-
-    with release("unrelated", edited | {"tests/support/projects/views.py": "PAGE_SIZE = 20\n"}) as worker:
-        assert f"{PROJECT}.add" in green
-        assert green <= green_names(scene)
-        results["after an edit of another file"] = run_client(place)
-    assert green <= {name for name, _, pid in read_runs(worker.folder / "runs") if pid == worker.pid}
-
-    for moment, found in results.items():
-        compare_all(subtests, answers((found, journal_of(place))), answers(prefork), moment=moment)
+    way.assert_taken(folder, worker.pid, GREEN_IF_MIXED)
 
 
 @pytest.mark.full
 def test_a_task_does_not_see_that_it_was_parked(request: pytest.FixtureRequest, tmp_path: Path) -> None:
-    """Under ``auto``, a backlog is parked too. RabbitMQ's delay queues add the headers of a dead letter."""
+    """RabbitMQ's delay queues add the headers of a dead letter."""
     skip_or_fail(request, rabbitmq.missing() or redis_server.missing())
     place = environment(tmp_path / "ours", request)
     with (
@@ -315,25 +244,16 @@ def environment(folder: Path, request: pytest.FixtureRequest) -> dict[str, str]:
     }
 
 
-def scene_of(environ: Mapping[str, str], request: pytest.FixtureRequest) -> Scene:
-    """Return a scene whose client uses the project's broker and result backend."""
-    scene: Scene = request.getfixturevalue("open_scene")(
-        url=environ["PROJECT_BROKER"], results=environ["PROJECT_BACKEND"]
-    )
-    return scene
-
-
 def compare_all(
     subtests: pytest.Subtests,
     ours: Mapping[str, Answer],
     celerys: Mapping[str, Answer],
     exempt: Collection[str] = (),
-    **labels: str,
 ) -> None:
-    """Compare the answers to each check in a subtest with these ``labels``."""
+    """Compare the answers to each check in a subtest."""
     assert ours.keys() == (celerys.keys() | BETTER.keys()) - {*exempt}
     for name, answer in ours.items():
-        with subtests.test(name, **labels):
+        with subtests.test(name):
             if name in BETTER:
                 assert answer[0]["value"] == BETTER[name].value
             else:

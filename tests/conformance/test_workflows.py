@@ -30,13 +30,7 @@ from tests.support.worker import environment
 
 APP = "tests.support.celery_compat.workflow_tasks:app"
 TIMEOUT = 30.0
-WARM_UP = {
-    "flow.add": (1, 2),
-    "flow.echo": (1,),
-    "flow.total": ([1, 2],),
-    "flow.fail": ("not this time",),
-    "flow.become": ({"task": "flow.add", "args": [1, 2], "kwargs": {}, "options": {}},),
-}
+GREEN_IF_MIXED = ("flow.add", "flow.echo", "flow.become")
 
 
 @dataclass
@@ -139,8 +133,7 @@ def test_every_workflow_completes_in_a_celery_project(
     scene = open_scene("redis", app="tests.support.celery_compat.workflow_celery:app", results="redis")
     environ = {"BROKER": scene.url, "BACKEND": scene.results_url, **way.environ(scene.folder)}
     fleet = fleet_of(scene)
-    with scene.worker(environ=environ, arguments=way.arguments) as worker:
-        way.warm_up(scene, scene.folder, WARM_UP)
+    with scene.worker(environ=environ, arguments=way.arguments, **way.sections(GREEN_IF_MIXED)) as worker:
         sent = {case: send(fleet, "celery", case) for case in CASES}
         for case, (result, tag) in sent.items():
             with subtests.test(case):
@@ -149,7 +142,7 @@ def test_every_workflow_completes_in_a_celery_project(
     assert {case: alarms[tag] for case, (_, tag) in sent.items()} == {
         case: getattr(expected, "alarms", 0) for case, (_, expected) in CASES.items()
     }
-    way.assert_taken(scene.folder, worker.pid)
+    way.assert_taken(scene.folder, worker.pid, GREEN_IF_MIXED)
 
 
 def family(result: Any) -> Any:

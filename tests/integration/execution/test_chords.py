@@ -16,16 +16,16 @@ import redis
 from celery import chain, chord, group, uuid
 
 from tests.support.celery_compat.celery_worker import CeleryWorker
-from tests.support.celery_compat.configurations import BEGINS_GREEN, CONFIGURATIONS, Configuration
+from tests.support.celery_compat.configurations import CONFIGURATIONS, MIXED, Configuration
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene, counted
 
-pytestmark = pytest.mark.quick_cases("app, green", "fast path, auto")
+pytestmark = pytest.mark.quick_cases("app, green", "fast path, mixed")
 
 APP = "tests.support.task_modules.chord_tasks:app"
 KINDS = ("app", "project")
 KEY = "celery-taskset-meta-"
-WARM_UP = {"echo": (1,), "body": ([1],), "varies": (1,), "fails": ("not this time",), "held": (".",)}
+GREEN_IF_MIXED = ("echo", "flaky", "varies", "held", "where")
 
 
 class Chords:
@@ -62,9 +62,8 @@ def shared(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iter
     scene, way = open_module_scene("redis", app=APP, results="redis"), request.param
     if isinstance(way, Configuration):
         chords = Chords(scene, "project", **way.environ(scene.folder))
-        children = [] if way.isolation == "auto" else ["--children", "4"]  # two are for slow errbacks
-        worker = chords.start(arguments=[*way.arguments, *children])
-        way.warm_up(scene, scene.folder, WARM_UP)
+        arguments = [*way.arguments, "-c", "4"]  # two are for slow errbacks
+        worker = chords.start(arguments=arguments, **way.sections(GREEN_IF_MIXED))
     else:
         chords = Chords(scene, "app")
         worker = chords.start(arguments=["--isolation", way.removeprefix("app, ")])
@@ -72,7 +71,7 @@ def shared(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iter
     yield chords
     worker.kill()
     if isinstance(way, Configuration) and (scene.folder / "runs").exists():  # a test of an unknown task runs none
-        way.assert_taken(scene.folder, worker.pid, moves=False)  # one test checks that
+        way.assert_taken(scene.folder, worker.pid, GREEN_IF_MIXED)
 
 
 Header = Callable[[Chords], list[Any]]
@@ -127,12 +126,12 @@ def test_slow_errbacks_delay_no_other_task(shared: Chords) -> None:
 
 
 def test_parts_are_counted_both_green_and_in_children(shared: Chords) -> None:
-    """By default the later parts go green. If the first ones begin green, they block, and the later ones move."""
-    results = shared.scene.outcome(shared.send(*(shared("moves", n) for n in range(100))))
+    parts = [shared("where" if n % 2 else "where_else", n) for n in range(100)]
+    results = shared.scene.outcome(shared.send(*parts))
     assert [value for value, _ in results] == list(range(100))
     places = {"green" if pid == shared.scene.workers[0].pid else "process" for _, pid in results}
     isolation = str(shared.way).rpartition(", ")[2]
-    assert places == ({"green", "process"} if isolation in ("auto", BEGINS_GREEN) else {isolation})
+    assert places == ({"green", "process"} if isolation == MIXED else {isolation})
 
 
 NESTED: dict[str, Callable[[Chords, Any], Any]] = {

@@ -9,4 +9,4 @@ from tests.support.celery_compat.workflow_tasks import define
 
 app = celery.Celery("flow", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 define(app, celery)
-observe(app, moving=("flow.add", "flow.total", "flow.echo", "flow.fail", "flow.become"))
+observe(app)

@@ -37,8 +37,7 @@ def define(app: Any, library: ModuleType, alarm: Callable[..., None] = note) -> 
         return sum(values)
 
     def fail(*args: Any) -> None:
-        if args != ("not this time",):
-            raise LookupError("no such order")
+        raise LookupError("no such order")
 
     def errback(request: Any, exc: Exception, traceback: Any, tag: str) -> None:
         alarm(alarm=tag)

@@ -296,8 +296,6 @@ class FrozenError(Exception):
 def fails(self, how, *_):  # noqa: PLR0912
     """Fail in the way that ``how`` names."""
     match how:
-        case "not this time":
-            return None
         case "expected":
             raise KeyError("expected")
         case "unpicklable":
@@ -357,7 +355,7 @@ def fails_unacked(self, how, *_):
 )  # fmt: skip
 def comes_again(self, how):
     """Fail so that the task's options requeue the message, then succeed on redelivery."""
-    if self.request.delivery_info["redelivered"] or how == "not this time":
+    if self.request.delivery_info["redelivered"]:
         return "came again"
     if how == "exits":
         sys.exit(3)
@@ -536,19 +534,19 @@ def sleeps_late(self):
 
 
 @app.task(time_limit=0.4)
-def hard_limit(seconds=30):
-    time.sleep(seconds)
+def hard_limit():
+    time.sleep(30)
 
 
 @app.task(soft_time_limit=0.3)
-def soft_limit(seconds=30):
-    time.sleep(seconds)
+def soft_limit():
+    time.sleep(30)
 
 
 @app.task(time_limit=0.4)
-def swallows(times=20):
+def swallows():
     """Swallow the time limit and keep running for as long as possible."""
-    for _ in range(times):
+    for _ in range(20):
         try:
             time.sleep(0.1)
         except BaseException:
@@ -556,8 +554,8 @@ def swallows(times=20):
 
 
 @app.task(time_limit=0.4)
-def computes(seconds=30):
-    until = time.monotonic() + seconds
+def computes():
+    until = time.monotonic() + 30
     while time.monotonic() < until:
         pass
 
@@ -606,4 +604,4 @@ def has_own_strategy(number):
     return number + 1
 
 
-observe(app, moving=[task.name for task in (add, total, request, retries, retries_by_itself, replaced, fails)])
+observe(app)

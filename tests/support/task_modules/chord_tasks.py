@@ -38,8 +38,7 @@ def varies(value, seconds=0.0):
 
 @app.task(name="fails")
 def fails(*values):
-    if values != ("not this time",):
-        raise ValueError("wrong")
+    raise ValueError("wrong")
 
 
 @app.task(name="unserializable")
@@ -75,11 +74,15 @@ def slow_errback(request, exc, traceback, path):
         time.sleep(0.01)
 
 
-@app.task(name="moves")
-def moves(value):
-    time.sleep(0.1)
+@app.task(name="where")
+def where(value):
+    return [value, os.getpid()]
+
+
+@app.task(name="where_else")
+def where_else(value):
     return [value, os.getpid()]
 
 
 if "BROKER" in os.environ:
-    observe(app, moving=("echo", "fails", "flaky", "varies", "body", "moves"))
+    observe(app)
