@@ -39,7 +39,7 @@ AGENTS = (
 )
 OLD_DATADOG = ("ddtrace==2.18.2", "requests")  # it has a module ddtrace.trace, but no tracer in it
 TIMEOUT = 90.0
-AT_ONCE = 2  # which a worker on two cores starts without having earned more
+AT_ONCE = 2  # the default concurrency on two cores
 MODES = {"gevent": ["-P", "gevent"], "eventlet": ["-P", "eventlet"], "children": ["--isolation", "process"]}
 FORKED = ["--processes", "2", "-c", "4"]
 MODES |= {"forked": FORKED, "forked eventlet": [*FORKED, "-P", "eventlet", "--worker-preload"]}

@@ -1,4 +1,4 @@
-"""Tasks that use common libraries go green by themselves and stay right, at the first start and after a deploy."""
+"""Tasks that use common libraries pass their examination, and are right when they run green."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from socketserver import StreamRequestHandler
 
 import pytest
 
+from tests.support.celery_compat.advice import ask_doctor, examine
 from tests.support.celery_compat.celery_versions import install
-from tests.support.celery_compat.promotion import causes_of, promote
 from tests.support.execution.isolation import isolation_of
-from tests.support.programs import fill, load_program
+from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
 from tests.support.servers.postgres import Postgres
 from tests.support.servers.web_services import LATENCY, Api
@@ -28,15 +28,15 @@ DRIVERS = ("redis", "psycopg", "psycopg_pool", "psycopg2")
 ORMS = ("django_orm", "sqlalchemy")
 MAILERS = ("smtplib", "django_mail")
 NAMES = {library: f"shop.with_{library}" for library in HTTP + DRIVERS + ORMS + MAILERS}
-WARM_UP = dict.fromkeys(NAMES.values(), ("warm-up",))
 SDKS = [
     *("anthropic==2.25.0", "azure-storage-blob==12.31.1", "django-ses==4.11.1", "elasticsearch==9.6.2"),
     *("google-cloud-storage==3.18.2", "hvac==2.4.0", "minio==7.2.20", "opensearch-py==3.2.0", "PyGithub==2.11.0"),
     *("python-gitlab==9.1.0", "sendgrid==6.12.5", "slack-sdk==3.53.0", "twilio==9.14.1"),
 ]
 BACKLOG = 20  # tasks for each library
-# These open a connection for each run, so without a limit they stay in children.
-LIMITS = {f"limit {NAMES[driver]}": {"max_running": BACKLOG} for driver in ("psycopg", "psycopg2")}
+UNPOOLED = (NAMES["psycopg"], NAMES["psycopg2"])  # these open a connection for each run
+LIMITS = {f"limit {name}": {"max_running": BACKLOG} for name in UNPOOLED}
+GREEN = ["--thread-safe", "-c", "auto"]
 
 
 class Server(ThreadingHTTPServer):
@@ -80,13 +80,13 @@ def serving(handler: type[StreamRequestHandler]) -> Iterator[Server]:
             server.shutdown()
 
 
-def customers_of(library: str, release: int) -> list[str]:
-    return [f"{library}-{release}-{number}" for number in range(BACKLOG)]
+def customers_of(library: str) -> list[str]:
+    return [f"{library}-{number}" for number in range(BACKLOG)]
 
 
 def new_customer() -> list[str]:
     """The examination overlooks a value that a library sets if it is the same in all runs."""
-    return [f"warm-up-{time.monotonic_ns()}"]
+    return [f"examined-{time.monotonic_ns()}"]
 
 
 def environ_of(scene: Scene, database: str, api: Server, mailbox: Server) -> dict[str, str]:
@@ -108,24 +108,33 @@ def create_orders(postgresql: Postgres) -> None:
     postgresql.execute("GRANT ALL ON library_orders, library_orders_id_seq TO PUBLIC")
 
 
-def check_backlog(scene: Scene, worker: Worker, names: dict[str, str], release: int, subtests: pytest.Subtests) -> None:
+def check_advice(scene: Scene, names: dict[str, str]) -> None:
+    """Have the tasks examined in children. Only a connection for each run may speak against green threads."""
+    examine(scene, dict.fromkeys(names.values(), new_customer), timeout=480.0)
+    assert isolation_of(scene)["shared_state"] == []
+    advice = ask_doctor(scene)
+    assert advice.suits == {name: "process" if name in UNPOOLED else "green" for name in names.values()}
+    assert advice.green.isdisjoint(UNPOOLED)
+
+
+def check_backlog(scene: Scene, worker: Worker, names: dict[str, str], subtests: pytest.Subtests) -> None:
     """Send the tasks of all libraries at once. Each must be right, and each library must let green runs overlap."""
     sent = {
-        library: scene.send_each(name, [[customer] for customer in customers_of(library, release)])
+        library: scene.send_each(name, [[customer] for customer in customers_of(library)])
         for library, name in names.items()
     }
     for library, ids in sent.items():
-        with subtests.test(library, release=release):
+        with subtests.test(library):
             runs = [scene.client.AsyncResult(each).get(timeout=60) for each in ids]
-            assert [run["answer"] for run in runs] == customers_of(library, release)
-            assert {run["release"] for run in runs} == {release}
-            green = sorted((run["began"], run["ended"]) for run in runs if run["pid"] == worker.pid)
-            assert any(began < ended for (_, ended), (began, _) in pairwise(green)), causes_of(scene, names.values())
+            assert [run["answer"] for run in runs] == customers_of(library)
+            assert {run["pid"] for run in runs} == {worker.pid}
+            times = sorted((run["began"], run["ended"]) for run in runs)
+            assert any(began < ended for (_, ended), (began, _) in pairwise(times))
 
 
 @pytest.mark.full
-@pytest.mark.timeout(480)
-def test_libraries_go_green_and_stay_right_across_a_deploy(
+@pytest.mark.timeout(720)
+def test_libraries_suit_green_threads_and_are_right_there(
     open_scene: OpenScene, postgresql_session: Postgres, subtests: pytest.Subtests
 ) -> None:
     scene = open_scene("redis", results="redis")
@@ -133,28 +142,26 @@ def test_libraries_go_green_and_stay_right_across_a_deploy(
     create_orders(postgresql_session)
     with serving(Api) as api, serving(Mailbox) as mailbox:
         environ = environ_of(scene, database, api, mailbox)
-        for release, first_cause in (1, "new"), (2, "changed"):
-            files = {"shop.py": fill(load_program("common_libraries/shop"), release=release)}
-            folder = scene.folder / f"release{release}"
-            with Worker(folder, app="shop", files=files, ini=LIMITS, environ=environ) as worker:
-                assert causes_of(scene, WARM_UP) == dict.fromkeys(WARM_UP, first_cause)
-                promote(scene, WARM_UP)
-                check_backlog(scene, worker, NAMES, release, subtests)
+        files = {"shop.py": load_program("common_libraries/shop")}
+        with Worker(scene.folder, app="shop", files=files, environ=environ):
+            check_advice(scene, NAMES)
+        with Worker(scene.folder, app="shop", ini=LIMITS, arguments=GREEN, environ=environ) as worker:
+            check_backlog(scene, worker, NAMES, subtests)
 
     orders = [customer for (customer,) in postgresql_session.execute("SELECT customer FROM library_orders")]
     for libraries, effects in (ORMS, orders), (MAILERS, mailbox.subjects):
-        expected = [each for library in libraries for release in (1, 2) for each in customers_of(library, release)]
-        assert sorted(each for each in effects if each != "warm-up") == sorted(expected)
+        expected = [each for library in libraries for each in customers_of(library)]
+        assert sorted(each for each in effects if not each.startswith("examined-")) == sorted(expected)
 
 
 @pytest.mark.packages
 @pytest.mark.timeout(1200)
-def test_thirty_clients_go_green_and_their_hazards_do_not(
+def test_thirty_clients_suit_green_threads_and_their_hazards_are_found(
     open_scene: OpenScene, postgresql_session: Postgres, subtests: pytest.Subtests
 ) -> None:
     # The examination takes code outside a folder named "*-packages" for the project's.
     packages = install("sdk-packages", ["--constraint", str(REPOSITORY / "constraints.txt"), *SDKS], timeout=600.0)
-    files = {"shop.py": fill(load_program("common_libraries/shop"), release=1)}
+    files = {"shop.py": load_program("common_libraries/shop")}
     files["sdks.py"] = load_program("common_libraries/sdks")
     tasks = [each for each in ast.parse(files["sdks.py"]).body if isinstance(each, ast.FunctionDef)]
     hazards = {f"sdks.{each.name}": place for each in tasks if (place := ast.get_docstring(each))}
@@ -166,9 +173,11 @@ def test_thirty_clients_go_green_and_their_hazards_do_not(
     with serving(Api) as api, serving(Mailbox) as mailbox:
         environ = environ_of(scene, postgresql_session.url(), api, mailbox)
         environ["PYTHONPATH"] = os.pathsep.join(map(str, [scene.folder, REPOSITORY, packages]))
-        with Worker(scene.folder, app="sdks", files=files, ini=LIMITS, environ=environ, start_timeout=120.0) as worker:
-            promote(scene, dict.fromkeys(names.values(), new_customer), timeout=480.0)
-            check_backlog(scene, worker, names, 1, subtests)
-            promote(scene, dict.fromkeys(hazards, new_customer), cause="shares")
+        options = {"app": "sdks", "files": files, "environ": environ, "start_timeout": 120.0}
+        with Worker(scene.folder, **options):
+            check_advice(scene, names)
+            examine(scene, dict.fromkeys(hazards, new_customer), until="shares")
             findings = isolation_of(scene)["shared_state"]
+        with Worker(scene.folder, ini=LIMITS, arguments=GREEN, **options) as worker:
+            check_backlog(scene, worker, names, subtests)
     assert {each["task"]: each["expression"] for each in findings} == hazards

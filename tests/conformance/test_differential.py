@@ -27,7 +27,7 @@ PROJECT = "tests.programs.differential.project"
 SEEDS = range(int(os.environ.get("DIFFERENTIAL_SEEDS", "6")))
 PROGRAMS = 30  # for each seed
 NODE = "node@lab"
-WORKERS = {"green": ["--isolation", "green"], "child": ["--isolation", "process"], "default": []}
+WORKERS = {"green": ["--isolation", "green"], "child": []}
 
 VOLATILE_FIELDS = {"timestamp", "local_received", "clock", "pid", "runtime", "date_done"}  # only their types count
 VOLATILE_TEXTS = {

@@ -1,4 +1,4 @@
-"""Libraries for language models go green, stay green, and run a whole backlog at once. The model is a stand-in."""
+"""Libraries for language models pass their examination, and run a whole backlog at once. The model is a stand-in."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.support.celery_compat.advice import ask_doctor, examine
 from tests.support.celery_compat.celery_versions import install
-from tests.support.celery_compat.promotion import causes_of, green_names, promote
 from tests.support.execution.isolation import isolation_of
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
@@ -56,7 +56,7 @@ def names_of(library: str) -> list[str]:
 
 def new_prompt() -> list[str]:
     """The examination overlooks a value that a library sets if it is the same in all runs."""
-    return [f"warm-up-{time.monotonic_ns()} for 0.3 s"]
+    return [f"examined-{time.monotonic_ns()} for 0.3 s"]
 
 
 def run_backlog(scene: Scene, name: str, seconds: float) -> list[dict[str, float]]:
@@ -69,15 +69,12 @@ def run_backlog(scene: Scene, name: str, seconds: float) -> list[dict[str, float
 
 
 @pytest.mark.parametrize("library", TASKS)
-def test_library_goes_green_without_flags(open_scene: OpenScene, library: str) -> None:
+def test_library_suits_green_threads(open_scene: OpenScene, library: str) -> None:
     scene = open_scene("redis", results="redis")
-    with worker_with(scene, library) as worker:
-        promote(scene, dict.fromkeys(names_of(library), new_prompt))
-        for name in names_of(library):
-            runs = run_backlog(scene, name, 1.0)
-            assert sum(run["pid"] == worker.pid for run in runs) > BACKLOG / 2, causes_of(scene, [name])
-        assert green_names(scene) >= set(names_of(library)), causes_of(scene, names_of(library))
+    with worker_with(scene, library):
+        examine(scene, dict.fromkeys(names_of(library), new_prompt))
         assert isolation_of(scene)["shared_state"] == []
+        assert ask_doctor(scene).suits == dict.fromkeys(names_of(library), "green")
 
 
 @pytest.mark.parametrize("library", TASKS)
@@ -86,18 +83,17 @@ def test_thread_safe_library_runs_a_backlog_at_once(open_scene: OpenScene, libra
     with worker_with(scene, library, "--thread-safe", "-c", str(BACKLOG)) as worker:
         for name in names_of(library):
             runs = run_backlog(scene, name, MODEL_SECONDS)
-            assert len({run["pid"] for run in runs} - {worker.pid}) <= 2, causes_of(scene, [name])
+            assert {run["pid"] for run in runs} == {worker.pid}
             # A tool waits as long as the model. A run that had to wait for a thread would take one more such time.
             shortest = min(run["ended"] - run["began"] for run in runs)
             whole = max(run["ended"] for run in runs) - min(run["began"] for run in runs)
             at_most(whole - shortest, MODEL_SECONDS, f"seconds that the backlog of {name} took beyond one run")
-        promote(scene, dict.fromkeys(names_of(library), new_prompt))
         assert isolation_of(scene)["shared_state"] == []
 
 
-def test_task_that_reads_the_shared_trace_of_llama_index_stays_in_children(open_scene: OpenScene) -> None:
+def test_task_that_reads_the_shared_trace_of_llama_index_is_reported(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
     with worker_with(scene, "llama_index"):
-        promote(scene, {"with_llama_index.reads_the_trace": new_prompt}, cause="shares")
+        examine(scene, {"with_llama_index.reads_the_trace": new_prompt}, until="shares")
         (finding,) = isolation_of(scene)["shared_state"]
     assert finding["expression"].endswith("._trace_map")

@@ -18,9 +18,8 @@ from celery import Celery
 REPOSITORY = Path(__file__).resolve().parents[3]
 START_TIMEOUT = 120.0
 WORKERS = {
-    "default": "greenworker worker -A {app}",
-    "green": "greenworker worker -A {app} --isolation green",
-    "child": "greenworker worker -A {app} --isolation process",
+    "green": "greenworker worker -A {app} --isolation green -c 20",
+    "child": "greenworker worker -A {app}",
     "prefork": "celery -A {app} worker --pool prefork",
 }
 _ports = itertools.count(20000)  # the network namespace is ours, so all are free

@@ -1,4 +1,4 @@
-"""Calls each library in 20 tasks at once, on a new worker with the default configuration, and checks each result."""
+"""Calls each library in a backlog of 20 tasks, on a new worker without flags, and checks each result."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import django
 from scripts.lib.compatibility import harness, libraries_project
 from scripts.lib.compatibility.addresses import PASSWORD, Port
 
-AT_ONCE = 20
+BACKLOG = 20
 OUTPUT = harness.REPOSITORY / ".cache" / "compatibility" / "libraries-runs"
 ENVIRON = {
     **dict.fromkeys(["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"], str(OUTPUT / "servers" / "ca.pem")),
@@ -34,16 +34,15 @@ def check(name: str, kind: str, timeout: float) -> bool:
     folder, environ = OUTPUT / name, {**ENVIRON, "LIBRARY": name}
     with harness.worker(kind, f"{libraries_project.__name__}:app", folder, environ) as (client, process):
         started = time.monotonic()
-        calls = {word: client.send_task(name, [word]) for word in itertools.islice(_words, AT_ONCE)}
+        calls = {word: client.send_task(name, [word]) for word in itertools.islice(_words, BACKLOG)}
         harness.wait_until(lambda: process.poll() is not None or all(call.ready() for call in calls.values()), timeout)
         wrong = Counter(f"{call.state} {call.result!r:.300}" for word, call in calls.items() if call.result != word)
         if process.poll() is not None:
             wrong[f"the worker exited with {process.returncode}"] += 1
         right = sum(call.result == word for word, call in calls.items())
         calls.clear()  # their finalizers need the broker
-    green = (folder / "pids").read_text().split().count(str(process.pid)) if (folder / "pids").exists() else 0
     seconds = time.monotonic() - started
-    print(f"{'FAILED' if wrong else 'ok':7} {name:22} {right:2} right, {green:2} ran green, {seconds:3.0f} s")
+    print(f"{'FAILED' if wrong else 'ok':7} {name:22} {right:2} right, {seconds:3.0f} s")
     for problem, count in wrong.most_common(3):
         print(f"        {count} x {problem}")
     sys.stdout.flush()
@@ -57,7 +56,7 @@ def main() -> int:
     names = list(TASKS)
     parser = argparse.ArgumentParser(prog="scripts/test-compatibility libraries", description=__doc__)
     parser.add_argument("names", nargs="*", default=names, help=f"default: {' '.join(names)}")
-    parser.add_argument("--worker", choices=harness.WORKERS, default="default", help="another one, for comparison")
+    parser.add_argument("--worker", choices=harness.WORKERS, default="child", help="another one, for comparison")
     parser.add_argument("--timeout", type=float, default=240.0, help="seconds for each library (default: 240)")
     options = parser.parse_args()
     if unknown := set(options.names) - set(names):

@@ -14,7 +14,7 @@ import time
 from functools import cache
 from pathlib import Path
 
-from celery import shared_task, signals
+from celery import shared_task
 from django.contrib.contenttypes import models  # noqa: F401 - as in most projects, importing the tasks needs Django
 
 from scripts.lib.compatibility.addresses import HOST, HTTP, HTTPS, PASSWORD, S3, Port
@@ -37,12 +37,6 @@ def task(function):
                 importlib.import_module(instruction.argval)
         shared_task(name=name)(function)
     return function
-
-
-@signals.task_prerun.connect
-def note_process(**kwargs):
-    with Path("pids").open("a") as file:
-        print(os.getpid(), file=file)
 
 
 # --- documents and images -------------------------------------------------------------------------------------------

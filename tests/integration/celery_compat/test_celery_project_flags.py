@@ -38,7 +38,7 @@ def test_celery_worker_flags_are_applied_or_reported(tmp_path: Path, rabbitmq_ur
         assert (folder / "worker.pid").read_text() == f"{worker.pid}\n"
         client.send_task("proj.note", ("while it runs",), queue="proj_queue")
         wait_until((folder / "notes").exists, what="the task ran")
-        assert "gevent, 4 slots" in worker.output and "proj_queue" in worker.output
+        assert "threads, 4 slots" in worker.output and "proj_queue" in worker.output
         assert worker.stop() == 0
     assert (folder / "notes").read_text() == "while it runs"
     assert stat.S_IMODE((folder / "notes").stat().st_mode) == 0o600

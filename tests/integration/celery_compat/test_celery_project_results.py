@@ -11,7 +11,6 @@ import pytest
 from celery import Celery
 
 from tests.conftest import skip_or_fail
-from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers import postgres, redis_server
@@ -21,14 +20,13 @@ from tests.support.worker import Ini, Worker, environment
 
 CONNECTIONS = 10  # the default of [results] connections
 QUEUE = "shop"
+GREEN = {"task": {"begins_green": "yes"}, "worker": {"concurrency": "auto"}}
 PROJECT = load_program("celery_project_results/project")
 
-places = pytest.mark.parametrize(
-    "ini", [BEGIN_GREEN, pytest.param({}, marks=pytest.mark.full)], ids=["green", "default"]
-)
+places = pytest.mark.parametrize("ini", [GREEN, pytest.param({}, marks=pytest.mark.full)], ids=["green", "default"])
 
 
-def worker(folder: Path, broker: str, backend: str, ini: Ini = BEGIN_GREEN) -> Worker:
+def worker(folder: Path, broker: str, backend: str, ini: Ini = GREEN) -> Worker:
     """Return an unstarted worker for PROJECT."""
     environ = {"BROKER": broker, "BACKEND": backend}
     return Worker(folder, app="shop", ini=ini, files={"shop.py": PROJECT}, environ=environ)

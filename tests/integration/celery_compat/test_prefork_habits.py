@@ -43,7 +43,7 @@ CONFIGURATIONS = [
     "prefork",
     "",
     "-c 1",
-    "--task-begins-green",
+    "--task-begins-green -c auto",
     "--task-begins-green -c 20",
     "--isolation process -c 2",
     "-P eventlet -c 20",
@@ -92,7 +92,6 @@ def open_project(services: dict[str, str], tmp_path_factory: pytest.TempPathFact
 
 @pytest.fixture(scope="module")
 def green(open_project: OpenProject, redis_module_url: str) -> Iterator[Project]:
-    """A worker whose tasks cannot escape to child processes."""
     with open_project(redis_module_url, "-P gevent -c 20") as project:
         yield project
 
@@ -117,15 +116,15 @@ def test_no_task_fails_in_any_configuration(open_project: OpenProject, redis_url
 
 
 @pytest.mark.full
-def test_auto_moves_tasks_that_take_turns(open_project: OpenProject, redis_url: str) -> None:
+def test_tasks_that_take_turns_are_reported(open_project: OpenProject, redis_url: str) -> None:
     with open_project(redis_url, "--task-begins-green -c 2") as project:
 
-        def has_moved() -> bool:
+        def is_reported() -> bool:
             check_habit(project, "global_loop")
-            return "global_loop moves to child processes" in project.worker.output
+            return "Task global_loop takes turns" in project.worker.output
 
-        wait_until(has_moved, TIMEOUT, "two runs have overlapped")
-        check_habit(project, "global_loop")
+        wait_until(is_reported, TIMEOUT, "two runs have overlapped")
+        assert "'[task global_loop]' and 'isolation = process'" in project.worker.wait_for_line("takes turns")
 
 
 @pytest.mark.full
@@ -141,7 +140,7 @@ def test_each_task_has_a_thread_for_sync_to_async(open_project: OpenProject, red
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("flags", ["prefork", "", "--task-begins-green", "--isolation process -c 2"])
+@pytest.mark.parametrize("flags", ["prefork", "", "--task-begins-green -c auto", "--isolation process -c 2"])
 def test_the_async_orm_works_in_any_configuration(open_project: OpenProject, redis_url: str, flags: str) -> None:
     with open_project(redis_url, flags, load_program("prefork_habits/async_orm")) as project:
         check_habit(project, "query", "run")

@@ -18,8 +18,6 @@ pytestmark = pytest.mark.environment("flags")
 MODULES = ["project", "connections", "exits", "lazy_log", "sessions", "threads"]
 GREEN = "--task-begins-green -c 3"
 WORKERS = [GREEN, "--task-begins-green --min-concurrency 3", "--isolation process -c 3", "-P eventlet -c 3", "prefork"]
-# Their tests count the clients of the worker's slots. An examined run would add that of a child.
-UNEXAMINED = {f"task {name}": {"isolation": "green"} for name in ("keeps_client", "reconnects", "checked_out")}
 batches = itertools.count()
 
 
@@ -48,13 +46,10 @@ def open_project(database, postgresql_session, tmp_path_factory):
             worker = CeleryWorker(folder, "project", environ, ["-c", "3"], pool="prefork")
         else:
             arguments = ["-l", "INFO", *flags.split()]
-            ini = {"worker": settings}
-            if "--task-begins-green" in arguments:
-                ini |= UNEXAMINED
-            worker = Worker(folder, app="project", ini=ini, environ=environ, arguments=arguments)
+            worker = Worker(folder, app="project", ini={"worker": settings}, environ=environ, arguments=arguments)
         with open_client(url) as client, worker:
             yield Project(client, folder, worker)
-            assert "concurrent runs overwrite" not in worker.output
+            assert "while another running task" not in worker.output
 
     return opened
 

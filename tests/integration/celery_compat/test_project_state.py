@@ -31,7 +31,7 @@ def project(
     folder = tmp_path_factory.mktemp("project")
     url = redis_module_url
     with open_client(url) as client:
-        arguments = ["-P", request.param, "-l", "INFO"]
+        arguments = ["-P", request.param, "-c", "auto", "-l", "INFO"]
         with Worker(folder, app="project", files=FILES, environ={"BROKER": url}, arguments=arguments) as worker:
             yield Project(client, folder, worker)
 
@@ -89,7 +89,7 @@ def test_startup_connections_are_hidden_from_tasks_with_warning(project: Project
     assert "isolation = process" in line
 
 
-def test_default_concurrency_is_logged(project: Project) -> None:
+def test_automatic_concurrency_is_logged(project: Project) -> None:
     project.worker.wait_for_line(r"(gevent|eventlet), 1000 slots; more than \d+ are used .* \(concurrency = auto\)")
 
 
@@ -177,9 +177,10 @@ def test_task_ignore_result_overrides_message_in_celery_5_5(redis_url: str, tmp_
         assert ignored.state == "PENDING"
 
 
-def test_auto_moves_tasks_that_overwrite_shared_state(redis_url: str, tmp_path: Path) -> None:
-    arguments = ["-l", "INFO", "--task-begins-green"]
-    worker = Worker(tmp_path, app="project", files=FILES, environ={"BROKER": redis_url}, arguments=arguments)
+def test_overwriting_is_reported_with_the_lines_that_cure_it(redis_url: str, tmp_path: Path) -> None:
+    arguments = ["-l", "INFO", "--thread-safe", "-c", "2", "--children", "2"]
+    ini = {"task exports_too": {"isolation": "process"}}
+    worker = Worker(tmp_path, app="project", ini=ini, files=FILES, environ={"BROKER": redis_url}, arguments=arguments)
     with open_client(redis_url) as client, worker:
         project = Project(client, tmp_path, worker)
 
@@ -193,8 +194,8 @@ def test_auto_moves_tasks_that_overwrite_shared_state(redis_url: str, tmp_path: 
         assert overlap("exports", "alone") == ["alone"]
         assert overlap("exports", "again") == ["again"]
         assert "while another running task" not in worker.output
-        for task in ("exports", "exports_too"):
-            overlap(task, f"{task}-a", f"{task}-b")
-            assert overlap(task, f"{task}-c", f"{task}-d") == [f"{task}-c", f"{task}-d"]
-            worker.wait_for_line(rf"{task} moves to child processes: concurrent .*INVOICE")
-        assert "isolation = green" in worker.wait_for_line("while another running task")
+        for first, second in "ab", "cd":  # the report moves nothing
+            assert overlap("exports", first, second) == [second, second]
+            line = worker.wait_for_line("Task exports sets .*INVOICE.* while another running task")
+            assert "'[task exports]' and 'isolation = process'" in line
+        assert overlap("exports_too", "e", "f") == ["e", "f"]

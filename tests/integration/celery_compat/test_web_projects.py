@@ -20,7 +20,6 @@ from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_client import celery_client
 from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.integrations.django_project import SHARED, django_environ, server
-from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene
 from tests.support.servers.postgres import Postgres
@@ -123,8 +122,7 @@ def test_flask_tasks_have_sessions_of_their_own(
         "RESULT_URL": redis_url,
     }
     client = celery_client(redis_url, redis_url)
-    # As in prefork, the tasks of a child share the session of a pushed context, so no run may be examined there.
-    with make_worker(tmp_path, app, 100, environ, ["--isolation", "green"]):
+    with make_worker(tmp_path, app, 100, environ):
         assert client.send_task("store.tasks.create_tables").get(timeout=20.0) == "store"
         results = send(client, "store.tasks.add_item", 100)
         assert results.join(timeout=40.0) == [[number] for number in range(100)]
@@ -132,7 +130,8 @@ def test_flask_tasks_have_sessions_of_their_own(
 
 
 @pytest.mark.full
-def test_flask_receivers_have_the_pushed_context(open_scene: OpenScene, server: Postgres) -> None:
+@pytest.mark.parametrize("isolation", ["green", "process"])
+def test_flask_receivers_have_the_pushed_context(open_scene: OpenScene, server: Postgres, isolation: str) -> None:
     scene = open_scene("redis", results="redis")
     (scene.folder / "receivers.py").write_text(load_program("libraries/flask_receivers"))
     environ = {
@@ -141,15 +140,10 @@ def test_flask_receivers_have_the_pushed_context(open_scene: OpenScene, server: 
         "BROKER_URL": scene.url,
         "RESULT_URL": scene.results_url,
     }
-    places = []
-    with scene.worker(app="celery_worker", arguments=["-I", "receivers"], environ=environ) as worker:
-
-        def has_run_green() -> bool:
-            places.extend(map(scene.outcome, scene.send("receivers.wait", count=30)))
-            return places.count(worker.pid) >= 30
-
-        wait_until(has_run_green, 90)
+    arguments = ["-I", "receivers", "--isolation", isolation, "-c", "4"]
+    with scene.worker(app="celery_worker", arguments=arguments, environ=environ) as worker:
+        places = [scene.outcome(each) for each in scene.send("receivers.wait", count=30)]
         assert worker.stop() == 0
     assert "Traceback" not in worker.output
     assert len(scene.ids("before")) == len(scene.ids("after")) == len(places)
-    assert len(scene.ids("late")) == places.count(worker.pid)
+    assert len(scene.ids("late")) == places.count(worker.pid) == (30 if isolation == "green" else 0)

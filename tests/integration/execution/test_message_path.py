@@ -26,11 +26,11 @@ PERIODIC = {"consumer/queues", "broker/mover"}
 TASKS = load_program("message_path/tasks")
 
 
-def modules_entered(scene: Scene, messages: int = MESSAGES) -> set[str]:
+def modules_entered(scene: Scene) -> set[str]:
     """Return the modules that every message enters, which excludes the worker's background activity."""
     noted = scene.folder / "entered"
     with scene.worker():
-        for number in range(1, messages + 1):
+        for number in range(1, MESSAGES + 1):
             scene.send("plain")
             wait_until(lambda number=number: noted.exists() and len(noted.read_text().splitlines()) == number)
     first, *others = (set(line.split()) for line in noted.read_text().splitlines())
@@ -57,7 +57,7 @@ def test_green_celery_task_on_redis_passes_through_documented_files(open_scene: 
         TASKS.replace("from greenworker import App", "from celery import Celery as App")
     )
     scene = open_scene("redis", app="traced:app", task={"begins_green": "yes"})
-    path = modules_entered(scene, messages=8)  # after a few more, the task is examined in a child
+    path = modules_entered(scene)
     common = {module for module in documented("What it does") if not module.startswith("broker/amqp")}
     assert (common | documented("What it does for Celery on Redis")) - path == set(), sorted(path)
 

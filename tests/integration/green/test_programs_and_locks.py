@@ -17,11 +17,11 @@ pytestmark = pytest.mark.environment("scene")
 full = pytest.mark.full
 TABLES = ["django_content_type 1", "django_content_type 2"]
 SETUPS = [
-    pytest.param(("--task-begins-green",), id="green"),
+    pytest.param(("--thread-safe", "-c", "auto"), id="green"),
     pytest.param(("-c", "4"), id="default", marks=full),
-    pytest.param(("--isolation", "process", "-c", "4"), id="process", marks=full),
-    pytest.param(("-P", "gevent"), id="gevent", marks=full),
-    pytest.param(("-P", "eventlet"), id="eventlet", marks=full),
+    pytest.param(("-P", "gevent", "--isolation", "process", "-c", "4"), id="process", marks=full),
+    pytest.param(("-P", "gevent", "-c", "20"), id="gevent", marks=full),
+    pytest.param(("-P", "eventlet", "-c", "20"), id="eventlet", marks=full),
 ]
 
 
@@ -52,12 +52,9 @@ def test_random_is_seeded_again_after_the_import(scene: Scene) -> None:
         ("billiard_pool", TABLES),
         ("multiprocessing_pool", TABLES),
         ("joblib_parallel", TABLES),
-        pytest.param("visible_pool", TABLES, marks=full),
-        pytest.param("visible_joblib", TABLES, marks=full),
     ],
 )
 def test_a_task_starts_processes(scene: Scene, name: str, expected: list) -> None:
-    """If a name begins green, its second run is in a child if the first has forked."""
     assert [scene.call(name).get(timeout=50) for _ in range(2)] == [expected] * 2
 
 

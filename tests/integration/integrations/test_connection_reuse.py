@@ -194,7 +194,7 @@ def test_connections_are_not_shared_by_default(
 
 @pytest.mark.full
 @pytest.mark.parametrize("library", LIBRARIES[:2])
-def test_two_default_workers_deliver_once_in_children_and_after_going_green(
+def test_two_workers_deliver_once_in_children_and_in_green_threads(
     open_scene: OpenScene, server: KeepAliveServer, certificates: Path, library: str
 ) -> None:
     scene = open_scene("redis", results="redis", worker={"reuse_connections": "yes"})
@@ -212,5 +212,6 @@ def test_two_default_workers_deliver_once_in_children_and_after_going_green(
         assert all(len(set(pids)) == 1 for pids in pids_by_connection.values())
         return {pids[0] for pids in pids_by_connection.values() if len(pids) > 1}
 
-    with worker(scene, server, certificates) as one, worker(scene, server, certificates, name="other") as other:
-        wait_until(lambda: deliver_batch() > {one.pid, other.pid}, timeout=120)
+    green = worker(scene, server, certificates, "--thread-safe", "-c", "4", name="green")
+    with worker(scene, server, certificates), green:
+        wait_until(lambda: deliver_batch() > {green.pid}, timeout=120)

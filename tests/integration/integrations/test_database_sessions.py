@@ -133,10 +133,9 @@ def test_tasks_wait_when_the_server_refuses_connections(open_scene: OpenScene, s
 def test_the_default_pool_does_not_fill_a_small_server(open_scene: OpenScene, server: Postgres) -> None:
     scene = open_scene("redis", results="redis")
     server.execute("CREATE ROLE modest LOGIN CONNECTION LIMIT 12 IN ROLE shop")
-    flags = "--min-concurrency", "2", "--children", "2"  # as on two cores
-    with make_worker(scene, server, *flags, ini={}, DATABASE_SETTINGS='{"USER": "modest"}') as worker:
+    flags = "--min-concurrency", "2"  # as on two cores
+    with make_worker(scene, server, *flags, DATABASE_SETTINGS='{"USER": "modest"}') as worker:
         assert outcomes(scene, "hold_connection", False, 0.5, count=250) == [1] * 250
-        worker.wait_for_line("hold_connection goes green")
     assert "The database refused a connection" not in worker.output
 
 
@@ -145,7 +144,10 @@ def test_green_tasks_leave_a_small_server_to_a_task_in_a_child(open_scene: OpenS
     """Prefork would need only two of these connections."""
     scene = open_scene("redis", results="redis")
     server.execute("CREATE ROLE small LOGIN CONNECTION LIMIT 8 IN ROLE shop")
-    ini = {"worker": {"min_concurrency": 2, "database_connections": 20}}
+    ini = {
+        "worker": {"min_concurrency": 2, "database_connections": 20},
+        "task tests.hold_connection": {"isolation": "green"},
+    }
     with make_worker(scene, server, ini=ini, DATABASE_SETTINGS='{"USER": "small"}') as worker:
         backlog = scene.send("hold_connection", False, 0.5, count=600)
         worker.wait_for_line("The database refused a connection", 90.0)

@@ -5,12 +5,14 @@ from __future__ import annotations
 import pytest
 
 from tests.conftest import skip_or_fail
-from tests.support.execution.isolation import isolation_of
+from tests.support.celery_compat.advice import ask_doctor
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres, missing
 
 pytestmark = pytest.mark.full
+
+MIXED = {"task tests.green_query": {"isolation": "green"}}
 
 
 @pytest.fixture
@@ -27,34 +29,35 @@ def scene(open_scene):
     return scene
 
 
-def start(scene, server, *, free, cores=2, pool="QueuePool", names=("one",), flags=""):
+def start(scene, server, *, free, cores=2, pool="QueuePool", names=("one",), flags="", sections=None):
     server.execute(f"ALTER ROLE shop CONNECTION LIMIT {free}")
     environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "DATABASE": server.url()}
-    return scene.start(*names, environ={**environ, "CORES": str(cores), "POOL": pool}, arguments=flags.split())
+    environ |= {"CORES": str(cores), "POOL": pool}
+    return scene.start(*names, environ=environ, arguments=flags.split(), **(sections or {}))
 
 
-def run_backlog(scene, count):
+def run_backlog(scene, task, count):
     """Return the ids of the processes that have run it."""
-    outcomes = [scene.outcome(each) for each in scene.send("query", 0.3, count=count)]
+    outcomes = [scene.outcome(each) for each in scene.send(task, 0.3, count=count)]
     errors = [each for each in outcomes if isinstance(each, Exception)]
     assert not errors, f"{len(errors)} of {count} are lost"
     return set(outcomes)
 
 
-def run_until_green(scene, workers, count):
-    in_children = {worker.pid for worker in workers}
-    for _ in range(8):
-        in_children -= run_backlog(scene, count)
-        if not in_children:
-            return
-    pytest.fail("the task has not gone green")
+def start_mixed(scene, server, *, free, flags="-c auto", **setup):
+    """Start workers whose children, and then their green threads, have taken all the connections that they can use."""
+    workers = start(scene, server, free=free, flags=flags, sections=MIXED, **setup)
+    pids, count = {worker.pid for worker in workers}, min(free, 8)
+    assert run_backlog(scene, "query", 5 * count).isdisjoint(pids)
+    assert run_backlog(scene, "green_query", 15 * count) <= pids
+    return workers
 
 
 @pytest.mark.parametrize(
     "setup",
     [
         {"free": 2},
-        {"free": 2, "flags": "-c 2 --isolation auto"},
+        {"free": 2, "flags": "-c 2"},
         {"free": 8, "cores": 8},
         {"free": 9, "cores": 8, "pool": "NullPool"},
         {"free": 4, "names": ("one", "two")},
@@ -62,18 +65,15 @@ def run_until_green(scene, workers, count):
     ],
     ids=["two-cores", "fixed", "eight-cores", "no-pool", "two-workers", "two-workers-no-pool"],
 )
-def test_no_task_is_lost_when_it_goes_green(scene, server, setup):
-    workers = start(scene, server, **setup)
-    run_until_green(scene, workers, 15 * setup["free"])
-    run_backlog(scene, 10 * setup["free"])
+def test_no_task_is_lost_when_children_and_green_tasks_take_turns(scene, server, setup):
+    start_mixed(scene, server, **setup)
+    run_backlog(scene, "query", 5 * setup["free"])
 
 
 def test_a_child_gets_a_connection_from_idle_and_from_busy_green_tasks(scene, server):
-    (worker,) = start(scene, server, free=2)
-    run_until_green(scene, [worker], 30)
-    run_backlog(scene, 10)
+    (worker,) = start_mixed(scene, server, free=2)
     assert scene.run("rare_query", 0) != worker.pid
-    backlog = scene.send("query", 1, count=40)
+    backlog = scene.send("green_query", 1, count=40)
     scene.outcome(backlog[5])
     assert scene.run("rare_query", 0) != worker.pid
     assert not scene.client.AsyncResult(backlog[-3]).ready()
@@ -81,7 +81,7 @@ def test_a_child_gets_a_connection_from_idle_and_from_busy_green_tasks(scene, se
     assert all(isinstance(scene.outcome(each), int) for each in backlog)
 
 
-@pytest.mark.parametrize("flags", ["", "--isolation green"], ids=["child", "green"])
+@pytest.mark.parametrize("flags", ["", "--isolation green -c auto"], ids=["child", "green"])
 def test_tasks_fail_soon_if_no_connection_can_become_free(scene, server, flags):
     start(scene, server, free=0, flags=flags)
     backlog = scene.send("rare_query", 0, count=30)
@@ -90,14 +90,7 @@ def test_tasks_fail_soon_if_no_connection_can_become_free(scene, server, flags):
     assert "too many connections" in str(scene.outcome(scene.call("nested_query").id))
 
 
-def test_going_green_leaves_no_more_connections_than_prefork_has(scene, server):
-    workers = start(scene, server, free=50, flags="-c 4")
-    run_until_green(scene, workers, 40)
-    run_backlog(scene, 30)
-    assert len(server.execute("SELECT 1 FROM pg_stat_activity WHERE usename = 'shop'")) <= 4
-
-
-@pytest.mark.parametrize("flags", ["", "--thread-safe"], ids=["auto", "green"])
+@pytest.mark.parametrize("flags", ["", "--thread-safe -c auto"], ids=["child", "green"])
 def test_an_async_engine_loses_no_task_beside_a_pooled_one(scene, server, flags):
     start(scene, server, free=4, flags=flags)
     backlog = [scene.call(task, 0.3).id for _ in range(50) for task in ("query", "async_query")]
@@ -115,17 +108,18 @@ def test_a_child_does_not_wait_for_the_long_run_of_another_child(scene, server):
 
 @pytest.mark.parametrize("free", [50, 2])
 def test_a_running_task_keeps_the_connection_of_its_child(scene, server, free):
-    workers = start(scene, server, free=free, flags="-c 4" if free > 2 else "")
-    run_until_green(scene, workers, 30)
+    start_mixed(scene, server, free=free, flags="-c 4" if free > 2 else "-c auto")
     result = scene.call("keep_state")
     wait_until(lambda: server.execute("SELECT 1 FROM pg_stat_activity WHERE application_name = 'kept'"))
-    run_backlog(scene, 25)
+    run_backlog(scene, "green_query", 25)
     (scene.folder / "go on").touch()
     assert scene.outcome(result.id) == "kept"
 
 
-def test_a_task_that_keeps_a_lock_across_commits_stays_in_children(scene, server):
+def test_the_doctor_does_not_propose_a_task_that_keeps_a_lock_across_commits(scene, server):
     start(scene, server, free=50, flags="-c 4")
     backlog = scene.send_each("lock_across_commits", [[key] for key in range(120)])
     assert [scene.outcome(each) for each in backlog] == [True] * 120
-    assert isolation_of(scene)["verdicts"]["tests.lock_across_commits"]["cause"] == "shares"
+    advice = ask_doctor(scene)
+    assert (advice.suits, advice.green) == ({"tests.lock_across_commits": "process"}, set())
+    assert any("leaves a lock or a setting in a pooled connection" in each for each in advice.findings)

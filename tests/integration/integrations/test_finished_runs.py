@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import count
-
 import pytest
 
 from tests.conftest import skip_or_fail
@@ -47,10 +45,9 @@ def scene(open_scene):
 @pytest.mark.parametrize(("kind", "flags"), [("celery", ""), ("app", ""), ("celery", "-P eventlet")])
 def test_a_run_is_freed_after_every_outcome(scene, server, kind, flags):
     scene.start("worker", arguments=flags.split(), environ={"KIND": kind, "DATABASE": server.url()}, **BEGIN_GREEN)
-    numbers = count()
     for outcome, options in OUTCOMES.items():
         for driver in "psycopg", "psycopg2", "session":
-            result = scene.call(f"leave_open_{next(numbers)}", driver, outcome, **options)
+            result = scene.call("leave_open", driver, outcome, **options)
             wait_until((scene.folder / result.id).exists, 30.0)
             if outcome == "terminate":
                 scene.client.control.revoke(result.id, terminate=True)

@@ -15,7 +15,6 @@ from greenworker.integrations.drivers.full_server import is_server_full
 from tests.conftest import skip_or_fail
 from tests.support.integrations.database_tasks import make_worker, outcomes
 from tests.support.integrations.django_project import server
-from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres, missing
 
@@ -77,21 +76,19 @@ def test_django_tasks_wait_for_a_german_server(open_scene, server):
 
 
 @translated
-def test_no_task_of_sqlalchemy_fails_when_it_goes_green_at_a_japanese_server(open_scene, request):
+def test_no_task_of_sqlalchemy_fails_beside_children_at_a_japanese_server(open_scene, request):
     skip_or_fail(request, missing())
     scene = open_scene("redis", results="redis", app="shop:app")
     (scene.folder / "shop.py").write_text(load_program("libraries/default_engine"))
     with Postgres(2) as server:
         restart_with(server, "lc_messages = 'ja_JP.UTF-8'")
         environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "DATABASE": server.url()}
-        with scene.worker(environ={**environ, "CORES": "2", "POOL": "QueuePool"}) as worker:
-
-            def has_gone_green():
-                places = outcomes(scene, "query", 0.3, count=30)
-                assert {type(each) for each in places} == {int}
-                return worker.pid in places
-
-            wait_until(has_gone_green, 90)
+        environ |= {"CORES": "2", "POOL": "QueuePool"}
+        with scene.worker(
+            environ=environ, arguments=["-c", "auto"], **{"task tests.green_query": {"isolation": "green"}}
+        ):
+            for task in "query", "green_query":
+                assert {type(each) for each in outcomes(scene, task, 0.3, count=30)} == {int}
         assert "残りの接続" in server.log
 
 

@@ -1,10 +1,12 @@
-"""Without flags, tasks that connect with the driver alone need no more connections than in prefork."""
+"""Without flags, tasks that connect with the driver alone need no more connections than in prefork.
+
+The doctor does not propose green threads for them, nor for those whose pool fails when it is empty.
+"""
 
 import pytest
 
 from tests.conftest import skip_or_fail
-from tests.support.execution.billing import verdict
-from tests.support.polling import wait_until
+from tests.support.celery_compat.advice import ask_doctor, examine
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres, missing
 
@@ -25,40 +27,40 @@ def scene(open_scene):
     return scene
 
 
-def make_worker(scene, server, *flags):
+def make_worker(scene, server):
     environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "DATABASE": server.url()}
-    return scene.worker(environ=environ, arguments=flags)
+    return scene.worker(environ=environ)
 
 
-def run_backlog(scene, name, count):
-    outcomes = [scene.outcome(each) for each in scene.send(name, count=count)]
-    assert [each for each in outcomes if isinstance(each, Exception)] == []
-    return outcomes
+@pytest.mark.parametrize(
+    ("name", "obstacle"),
+    [
+        ("tests.keep", "a database connection of its own"),
+        ("tests.connect", "a database connection of its own"),
+        ("tests.borrow_or_fail", "may raise an error when it is empty"),
+    ],
+)
+def test_no_task_fails_at_a_small_server_and_the_doctor_names_the_obstacle(scene, server, name, obstacle):
+    with make_worker(scene, server):
+        outcomes = [scene.outcome(each) for each in scene.send(name, count=120)]
+        assert [each for each in outcomes if isinstance(each, Exception)] == []
+        examine(scene, {name: ()})
+        advice = ask_doctor(scene)
+    assert (advice.suits, advice.green) == ({name: "process"}, set())
+    (finding,) = (each for each in advice.findings if each.startswith(f"{name} should stay in child processes"))
+    assert obstacle in finding
 
 
-@pytest.mark.parametrize("name", ["keep", "connect"])
-def test_no_task_fails_at_a_small_server(scene, server, name):
-    with make_worker(scene, server) as worker:
-        assert worker.pid not in run_backlog(scene, name, 400)
-        assert "a database connection of its own" in verdict(scene, name)["reason"]
-    with make_worker(scene, server, "-c", "8") as worker:
-        wait_until(lambda: worker.pid in run_backlog(scene, name, 30), 60, "a green run")
+def check_suits_green(scene, server, *names):
+    with make_worker(scene, server):
+        examine(scene, dict.fromkeys(names, ()))
+        assert ask_doctor(scene).suits == dict.fromkeys(names, "green")
 
 
-@pytest.mark.parametrize("name", ["borrow", "borrow_with_listener", "limited"])
-def test_task_with_a_pool_or_a_limit_goes_green(scene, server, name):
-    with make_worker(scene, server) as worker:
-        wait_until(lambda: worker.pid in run_backlog(scene, name, 30), 60, "a green run")
+def test_a_pool_that_waits_is_no_obstacle(scene, server):
+    check_suits_green(scene, server, "tests.borrow", "tests.borrow_with_listener")
 
 
-def test_a_receiver_that_prepares_djangos_connections_does_not_bar_a_task(scene, server):
+def test_a_receiver_that_prepares_djangos_connections_is_no_obstacle(scene, server):
     (scene.folder / "shop.py").write_text(load_program("libraries/connection_receiver"))
-    with make_worker(scene, server) as worker:
-        wait_until(lambda: worker.pid in run_backlog(scene, "query", 30), 60, "a green run")
-
-
-@pytest.mark.parametrize("flags", [(), ("-c", "8")])
-def test_task_with_a_pool_that_does_not_wait_stays_in_children(scene, server, flags):
-    with make_worker(scene, server, *flags) as worker:
-        assert worker.pid not in run_backlog(scene, "borrow_or_fail", 120)
-        assert "may raise an error when it is empty" in verdict(scene, "borrow_or_fail")["reason"]
+    check_suits_green(scene, server, "tests.query")

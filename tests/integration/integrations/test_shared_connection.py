@@ -1,4 +1,4 @@
-"""A connection that makes tasks take turns is reported, and they move to children only if that runs more at once."""
+"""A connection that makes tasks take turns is reported, and none of them sees the transaction of another."""
 
 from __future__ import annotations
 
@@ -21,11 +21,8 @@ from tests.support.servers.postgres import Postgres, missing
 from tests.support.servers.proxy import Proxy
 from tests.support.worker import Ini, Worker
 
-MOVED = "takes turns with other tasks, because they share a database connection"
 LOGGED = "keeps other tasks waiting for a database connection"
 FILES = {"project.py": load_program("shared_connection/project")}
-# An examination would find the connection, and bar the name before its waits have been measured.
-UNEXAMINED = {**BEGIN_GREEN, "worker": {"watch_shared_state": "no"}}
 
 Start = Callable[..., tuple[Worker, Celery]]
 
@@ -41,7 +38,7 @@ def server(request: pytest.FixtureRequest) -> Iterator[Postgres]:
 @pytest.fixture
 def start(server: Postgres, redis_url: str, tmp_path: Path) -> Iterator[Start]:
     def start(
-        driver: str, *arguments: str, open_at: str = "worker_process_init", ini: Ini = UNEXAMINED
+        driver: str, *arguments: str, open_at: str = "worker_process_init", ini: Ini = BEGIN_GREEN
     ) -> tuple[Worker, Celery]:
         database = "notes.db" if driver == "sqlite3" else server.url()
         environ = {"BROKER": redis_url, "DRIVER": driver, "DATABASE": database, "OPEN_AT": open_at}
@@ -61,10 +58,10 @@ def pids(client: Celery, calls: list[tuple[Any, ...]]) -> list[int]:
 
 
 @pytest.mark.full
-def test_by_default_a_name_that_uses_the_connection_never_goes_green(start: Start) -> None:
+def test_by_default_the_examination_finds_the_connection(start: Start) -> None:
     worker, client = start("psycopg2", "-c", "2", ini={})
     assert worker.pid not in pids(client, [("work", 0.2)] * 30)
-    worker.wait_for_line(r"work stays in child processes: .*project.shared\['connection'\]")
+    worker.wait_for_line(r"Task work uses project.shared\['connection'\], which stays open")
 
 
 @pytest.mark.environment("driver")
@@ -76,18 +73,18 @@ def test_by_default_a_name_that_uses_the_connection_never_goes_green(start: Star
         pytest.param("psycopg2", False, marks=pytest.mark.full),
     ],
 )
-def test_tasks_that_wait_inside_their_transactions_move(start: Start, driver: str, commits: bool) -> None:
+def test_tasks_that_wait_inside_their_transactions_are_reported(start: Start, driver: str, commits: bool) -> None:
     worker, client = start(driver, "-c", "2")
     pids(client, [("work", 0.2, 0, commits)] * 10)
-    worker.wait_for_line(MOVED)
-    assert pids(client, [("work", 0)]) != [worker.pid]
+    worker.wait_for_line(LOGGED)
 
 
 @pytest.mark.full
-def test_only_the_name_that_holds_the_connection_moves(start: Start) -> None:
+def test_only_the_name_that_holds_the_connection_is_reported(start: Start) -> None:
     worker, client = start("psycopg2", "-c", "8")
     pids(client, [("work", 0.2), ("other", 0, 0.1)] * 15)
-    assert [pid == worker.pid for pid in pids(client, [("work", 0), ("other", 0)])] == [False, True]
+    assert "Task work[" in worker.wait_for_line(LOGGED)
+    assert worker.output.count(LOGGED) == 1
 
 
 @pytest.mark.full
@@ -99,29 +96,23 @@ def test_only_the_name_that_holds_the_connection_moves(start: Start) -> None:
 def test_a_harmless_wait_is_not_reported(start: Start, calls: list[tuple[Any, ...]]) -> None:
     worker, client = start("psycopg2", "-c", "8")
     pids(client, calls)
-    assert MOVED not in worker.output
     assert LOGGED not in worker.output
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("driver", "open_at", "outside", "arguments"),
+    ("driver", "open_at", "outside", "slots"),
     [
-        pytest.param("psycopg2", "worker_process_init", 1, ["-c", "100", "--children", "4"], id="children are fewer"),
-        pytest.param("psycopg2", "worker_process_init", 0, ["-c", "8", "--isolation", "green"], id="no children"),
-        pytest.param("psycopg2", "import", 0, ["-c", "8"], id="children would inherit it"),
-        pytest.param("sqlite3", "worker_process_init", 0, ["-c", "8"], id="children would lock the file"),
+        pytest.param("psycopg2", "worker_process_init", 1, "100", id="held for a small part of each run"),
+        pytest.param("psycopg2", "import", 0, "8", id="opened at import"),
+        pytest.param("sqlite3", "worker_process_init", 0, "8", id="sqlite3"),
     ],
 )
-def test_the_wait_is_only_logged_if_children_would_not_help(
-    start: Start, driver: str, open_at: str, outside: float, arguments: list[str]
-) -> None:
-    ini = BEGIN_GREEN if open_at == "import" else UNEXAMINED  # the worker must itself leave out that examination
-    worker, client = start(driver, *arguments, open_at=open_at, ini=ini)
+def test_the_wait_is_logged_once(start: Start, driver: str, open_at: str, outside: float, slots: str) -> None:
+    worker, client = start(driver, "-c", slots, open_at=open_at)
     assert set(pids(client, [("work", 0.05, outside)] * 100)) == {worker.pid}
     worker.wait_for_line(LOGGED)
     assert worker.output.count(LOGGED) == 1
-    assert MOVED not in worker.output
 
 
 @pytest.mark.full
@@ -179,7 +170,7 @@ def test_nobody_commits_what_a_stopped_task_has_left_open(server, open_scene, dr
 @pytest.mark.full
 @pytest.mark.every_environment
 @pytest.mark.parametrize(
-    "arguments", ["", "--task-begins-green", "--isolation green -c 8", "--isolation process -c 2"], ids=repr
+    "arguments", ["", "--task-begins-green -c auto", "--isolation green -c 8", "--isolation process -c 2"], ids=repr
 )
 def test_overlapping_runs_on_a_global_session_commit_whole_transactions(server, open_scene, arguments):
     scene = open_scene("redis", results="redis", app="stopped")
@@ -212,12 +203,11 @@ def test_overlapping_runs_on_a_global_session_commit_whole_transactions(server, 
     ("calls", "arguments"),
     [
         ("in the transaction", "--task-begins-green -c 4"),
-        ("afterwards", "--task-begins-green"),
-        ("afterwards", "--isolation green"),
+        ("afterwards", "--task-begins-green -c auto"),
         ("afterwards", "--isolation process -c 2"),
     ],
 )
-def test_a_slow_run_on_a_global_session_does_not_hold_up_later_ones(server, open_scene, calls, arguments):
+def test_a_slow_run_on_a_global_session_is_reported_if_it_holds_up_later_ones(server, open_scene, calls, arguments):
     scene = open_scene("redis", results="redis", app="slow_customer")
     (scene.folder / "slow_customer.py").write_text(load_program("shared_connection/slow_customer"))
     server.execute("DELETE FROM notes")
@@ -230,19 +220,16 @@ def test_a_slow_run_on_a_global_session_does_not_hold_up_later_ones(server, open
                 worker.wait_for_line("scoped_session")
             else:
                 results[1].get(timeout=30)
-            scene.run("write", 3)
         finally:
             (scene.folder / "answer").touch()
         for result in results:
             result.get(timeout=30)
-    assert sorted(server.execute("SELECT number FROM notes")) == [(1,), (2,), (3,)]
+    assert sorted(server.execute("SELECT number FROM notes")) == [(1,), (2,)]
 
 
 @pytest.mark.full
 @pytest.mark.every_environment
-@pytest.mark.parametrize(
-    "arguments", ["", "--task-begins-green", "--isolation green", "--isolation process -c 2"], ids=repr
-)
+@pytest.mark.parametrize("arguments", ["--task-begins-green -c auto", "--isolation green -c 4", "-c 2"], ids=repr)
 def test_a_run_keeps_its_objects_in_a_global_session_after_a_commit(server, open_scene, arguments):
     scene = open_scene("redis", results="redis", app="kept_object")
     (scene.folder / "kept_object.py").write_text(load_program("shared_connection/kept_object"))

@@ -46,7 +46,7 @@ def rows(server):
     ("shared", "flags", "driver"),
     [
         ("connection", "-c 4", "psycopg2"),
-        ("connection", "", "psycopg"),
+        ("connection", "-c auto", "psycopg"),
         ("connection", "-c 4 --isolation process", "psycopg2"),
         ("connection", "-c 4 -P gevent", "psycopg2"),
         ("session", "-c 4", "psycopg2"),

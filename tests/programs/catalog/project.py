@@ -38,8 +38,3 @@ def in_worker():
 @app.task
 def in_child():
     return take_census()
-
-
-@app.task
-def with_auto():
-    """The worker watches for forks only if some task may have to move."""

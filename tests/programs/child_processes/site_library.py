@@ -1,4 +1,4 @@
-"""Starts processes where ``auto`` cannot see it beforehand."""
+"""A library that starts a pool of processes."""
 
 import multiprocessing
 

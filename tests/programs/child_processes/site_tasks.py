@@ -61,23 +61,6 @@ for name in "billiard_pool", "multiprocessing_pool", "joblib_parallel":
 
 
 @task
-def visible_pool():
-    from site_models import table
-
-    with multiprocessing.Pool(2) as pool:
-        return pool.map(table, [1, 2])
-
-
-@task
-def visible_joblib():
-    import joblib
-    from site_models import table
-
-    with joblib.parallel_config("loky", idle_worker_timeout=5):
-        return joblib.Parallel(2)(joblib.delayed(table)(each) for each in (1, 2))
-
-
-@task
 def terminate_at_once():
     """Do what a pool does that has finished before all of its processes have been scheduled."""
     if (pid := os.fork()) == 0:

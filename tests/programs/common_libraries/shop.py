@@ -28,7 +28,6 @@ from django.core import mail
 from django.db import connection, models, transaction
 from sqlalchemy import orm
 
-RELEASE = "$release"
 WAIT = 0.1  # seconds that Redis and PostgreSQL take to answer
 API, SMTP_PORT, DATABASE = os.environ["API"], int(os.environ["SMTP_PORT"]), os.environ["DATABASE"]
 
@@ -95,7 +94,7 @@ def task(body):
     def timed(customer):
         began = time.monotonic()
         answer = body(customer)
-        return {"answer": answer, "release": RELEASE, "pid": os.getpid(), "began": began, "ended": time.monotonic()}
+        return {"answer": answer, "pid": os.getpid(), "began": began, "ended": time.monotonic()}
 
     return timed
 

@@ -24,6 +24,7 @@ def query(seconds):
 
 
 app.task(name="tests.query")(query)
+app.task(name="tests.green_query")(query)
 app.task(name="tests.rare_query", time_limit=3)(query)
 
 

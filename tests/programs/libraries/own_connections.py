@@ -29,14 +29,11 @@ def keep():
     return os.getpid()
 
 
+@app.task(name="tests.connect")
 def connect():
     with closing(psycopg.connect(DATABASE)) as connection:
         connection.execute(SLEEP)
     return os.getpid()
-
-
-app.task(name="tests.connect")(connect)
-app.task(name="tests.limited", max_running=10)(connect)
 
 
 @app.task(name="tests.borrow")

@@ -25,6 +25,7 @@ local_objects = weakref.WeakSet()
 SLOW_ROWS = "SELECT repeat('x', 20000), pg_sleep(0.2) FROM generate_series(1, 3000)"
 
 
+@app.task(name="tests.leave_open", bind=True)
 def leave_open(self, driver, outcome):
     if driver == "session":
         connection = orm.Session(engine)
@@ -52,11 +53,7 @@ def leave_open(self, driver, outcome):
                 raise
 
 
-for number in range(30):  # a name whose runs keep failing would be tried in a child
-    app.task(name=f"tests.leave_open_{number}", bind=True)(leave_open)
-
-
-@app.task(name="tests.survivors", isolation="green")  # its collections block the event loop
+@app.task(name="tests.survivors")
 def survivors():
     gc.collect()
     requests = [each for each in gc.get_objects() if type(each).__name__ in ("Request", "CeleryRequest")]

@@ -28,7 +28,7 @@ def make_worker(
     ini: Ini = BEGIN_GREEN,
     **more: str,
 ) -> Worker:
-    """Return an unstarted worker. Its tasks begin green by default, because only green tasks share connections."""
+    """Return an unstarted worker. Its tasks are green by default, because only green tasks share connections."""
     (scene.folder / "database_tasks.py").write_text(load_program("django_children/database_tasks"))
     environ = {**django_environ(server, scene.url, driver), "RESULT_URL": scene.results_url, **more}
     environ["PYTHONPATH"] += f":{scene.folder}:{path}"

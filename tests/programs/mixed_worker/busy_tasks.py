@@ -1,4 +1,4 @@
-"""A task that mostly waits, and uses the database through the project's function that SAVE names."""
+"""A task with two names, which uses the database through the project's function that SAVE names."""
 
 import os
 import pkgutil
@@ -11,7 +11,6 @@ from instruments import region
 save = pkgutil.resolve_name(os.environ["SAVE"])
 
 
-@shared_task(name="tests.sell")
 def sell(number, fails=False):
     sentry_sdk.set_tag("number", number)
     time.sleep(0.3)
@@ -19,3 +18,7 @@ def sell(number, fails=False):
         raise ValueError(f"order {number}")
     save(number)
     return [os.getpid(), region.get()]
+
+
+shared_task(name="tests.sell")(sell)
+shared_task(name="tests.sell_green")(sell)
