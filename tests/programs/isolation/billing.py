@@ -1,10 +1,17 @@
 """A Celery project that was written for prefork, and sets no isolation."""
 
+import asyncio
+import logging
+import multiprocessing
 import os
+import pty
 import socket
+import subprocess
+import sys
 import threading
 import time
 import types
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import billiard
@@ -17,7 +24,7 @@ client = types.SimpleNamespace(key=None)
 local = threading.local()
 rates = {}
 fees = []
-WORKER = os.getpid()
+executor = ThreadPoolExecutor(2)
 locks = types.SimpleNamespace(plain=threading.Lock(), reentrant=threading.RLock())
 
 
@@ -27,11 +34,13 @@ def task(function):
 
 @signals.worker_process_init.connect
 def set_up(**kwargs):
-    global model, port
+    global model, port, device
     model = b"x" * int(os.environ.get("MODEL_MIB", "0")) * 2**20
     local.pid = os.getpid()
     if "CLIENT" in os.environ:
         local.connection = socket.socket()
+    if "GPU" in os.environ:
+        device = os.open(os.environ["GPU"], os.O_CREAT)
     if "METRICS" in os.environ:
         port = socket.create_server(("127.0.0.1", 0))
     note(event="process_init", pid=os.getpid(), index=billiard.current_process().index)
@@ -39,15 +48,36 @@ def set_up(**kwargs):
 
 @task
 def notify(customer):
-    time.sleep(0.1)  # a later version changes this line
+    time.sleep(0.1)
     return local.pid
+
+
+def bill_as(customer):
+    client.key = f"key {customer}"
+    time.sleep(0.1)
+    return client.key
 
 
 @task
 def bill(customer):
-    client.key = f"key {customer}"
-    time.sleep(0.1)
-    return client.key
+    return bill_as(customer)
+
+
+@task
+def bill_in_executor(customer):
+    return executor.submit(bill_as, customer).result()
+
+
+@task
+def bill_in_asyncio(customer):
+    return asyncio.run(asyncio.to_thread(bill_as, customer))
+
+
+@task
+def bill_in_thread(customer):
+    thread = threading.Thread(target=bill_as, args=[customer])
+    thread.start()
+    thread.join()
 
 
 @task
@@ -60,11 +90,6 @@ def wait_under_lock(customer):
 def wait_under_rlock(customer):
     with locks.reentrant:
         time.sleep(0.1)
-
-
-@task
-def ping(customer):
-    return os.getpid()
 
 
 @task
@@ -90,25 +115,17 @@ def refresh_rates():
 
 @task
 def convert(customer):
+    time.sleep(0.05)
     return rates.get("euro"), os.getpid()
-
-
-def fetch_fees():
-    time.sleep(float(os.environ.get("FETCH_SECONDS", "0.3")))
-    return [5]
 
 
 @task
 def charge(customer):
     if not fees:
-        fees.extend(fetch_fees())
+        time.sleep(0.1)
+        fees.append(5)
     time.sleep(0.1)
     return sum(fees)
-
-
-@task
-def refund(customer):
-    return charge.run(customer)
 
 
 @task
@@ -133,13 +150,6 @@ def import_trio(customer):
     return trio.__name__
 
 
-@task
-def need_main_thread(customer):
-    time.sleep(0.05)
-    if os.getpid() == WORKER:
-        raise ValueError("signal only works in main thread")
-
-
 @app.task(name="tests.export", bind=True)
 def export(self, gate, mib=0):
     data = b"x" * mib * 2**20
@@ -156,25 +166,45 @@ def send_later(customer):
 
 
 @task
-def has_examined():
-    import gc
-
-    return any(type(each).__name__ == "Examiner" for each in gc.get_objects())
-
-
-@task
-def add_one(number):
-    return number + 1
+def always_warns(customer):
+    time.sleep(0.05)
+    try:
+        raise NotImplementedError
+    except NotImplementedError:
+        logging.getLogger(__name__).warning("This source has no endpoints")
 
 
 @task
-def wait_for_subtask(number):
-    return add_one.delay(number).get(timeout=60, disable_sync_subtasks=False)
+def fork(customer):
+    os.waitpid(os.fork() or os._exit(0), 0)
+    time.sleep(0.05)
+    return os.getpid()
 
 
 @task
-def poll_subtask(number):
-    result = add_one.delay(number)
-    while not result.ready():
-        time.sleep(0.05)
-    return result.result
+def open_terminal(customer):
+    for descriptor in pty.openpty():
+        os.close(descriptor)
+    time.sleep(0.05)
+    return os.getpid()
+
+
+@task
+def run_programs(customer):
+    subprocess.run(["true"], check=True, preexec_fn=os.getpid)  # which makes it fork
+    os.system("true")
+    return os.getpid()
+
+
+@task
+def hidden_pool(customer):
+    with vars(sys.modules["multiprocessing"])["Pool"](1) as pool:
+        pool.map(abs, [1])
+    return os.getpid()
+
+
+@task
+def rare_pool(customer):
+    if customer < 0:
+        multiprocessing.Pool(1).terminate()
+    time.sleep(0.05)

@@ -2,23 +2,12 @@
 
 import os
 import threading
-import time
 from contextlib import closing
 
 import psycopg2
 from celery import Celery
 
 app = Celery("queries", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
-
-
-@app.task(name="tests.query")
-def query(computes, waits):
-    end = time.process_time() + computes
-    while time.process_time() < end:
-        pass
-    with closing(psycopg2.connect(os.environ["DATABASE"])) as connection:
-        connection.cursor().execute("SELECT pg_sleep(%s)", [waits])
-    return os.getpid()
 
 
 @app.task(name="tests.lock_in_two_threads", isolation="process")

@@ -102,38 +102,8 @@ def compute(self, seconds):
 
 
 @task
-def compute_only_in(self, pid):
-    if os.getpid() != pid:
-        raise LookupError("this process has not been set up")
-    burn(0.15)
-    return pid
-
-
-@task
-def compute_then_wait(self):
-    burn(0.15)
-    time.sleep(0.4)
-    return os.getpid()
-
-
-@task
-def compute_in_pieces(self, pause=0.0001):
-    for _ in range(4):
-        time.sleep(pause)
-        burn(0.002)
-    return os.getpid()
-
-
-@task
 def block_in_c(self, seconds):
     ctypes.CDLL(None).usleep(int(seconds * 1e6))
-    return os.getpid()
-
-
-@task
-def import_slowly(self):
-    import slow_package  # noqa: F401
-
     return os.getpid()
 
 

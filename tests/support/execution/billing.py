@@ -1,11 +1,11 @@
-"""Runs ``programs/isolation/billing``, a prefork project without any settings, and reads its verdicts."""
+"""Runs ``programs/isolation/billing``, a prefork project without any settings."""
 
-from tests.support.execution.isolation import isolation_of
+from greenworker.diagnosis.costs import BUSY_RUNS
+from tests.support.execution.advice import facts_of
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 
 SOURCE = load_program("isolation/billing")
-CHANGING_LINE = "time.sleep(0.1)  # a later version changes this line"
 
 
 def billing(scene, *arguments, name="worker", source=SOURCE, environ=(), **sections):
@@ -18,17 +18,14 @@ def burst(scene, name, count=20, **options):
     return [scene.outcome(each) for each in scene.send_each(name, [[number] for number in range(count)], **options)]
 
 
-def verdict(scene, name):
-    return isolation_of(scene)["verdicts"][f"tests.{name}"]
-
-
-def run_until(scene, name, cause, **options):
-    """Send bursts until the name has this verdict, and return their results."""
+def examine(scene, name):
+    """Send bursts until the name is busy, and its examination is complete or has a finding. Return their results."""
     results = []
 
-    def has_verdict():
-        results.extend(burst(scene, name, **options))
-        return verdict(scene, name)["cause"] == cause
+    def is_examined():
+        results.extend(burst(scene, name, BUSY_RUNS + 2))
+        facts = facts_of(scene, f"tests.{name}")
+        return facts["is_examined"] or facts["shares"]
 
-    wait_until(has_verdict, 90, f"the verdict {cause}", lambda: verdict(scene, name))
+    wait_until(is_examined, 90, f"the examination of {name}", lambda: facts_of(scene, f"tests.{name}"))
     return results

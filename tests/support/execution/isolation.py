@@ -9,9 +9,10 @@ from tests.support.programs import load_program
 from tests.support.scene import Scene
 from tests.support.worker import Worker
 
-# For tests of what happens to green tasks under ``auto``: in a project for prefork, and in one for green threads
+# Runs the tasks of a Celery project green, as --thread-safe does
 BEGIN_GREEN = {"task": {"begins_green": "yes"}}
-GEVENT_AUTO = ("-P", "gevent", "--isolation", "auto")
+# Leaves ``shop`` without green tasks, so that its worker is not patched
+NO_GREEN_TASK = {"task tests.*_green": {"isolation": "process"}}
 
 
 def shop(scene: Scene, kind: str, *arguments: str, celery: dict | None = None, **sections) -> Worker:
