@@ -16,7 +16,7 @@ from greenworker.isolation.modes import Modes, ini_lines, name_ini_lines
 from greenworker.settings.model import Settings
 from greenworker.settings.named import GREEN, PROCESS
 from greenworker.settings.state import state_directory
-from greenworker.sharing.hazards import is_cleared
+from greenworker.sharing.hazards import LOCK, is_cleared
 
 logger = logging.getLogger(__name__)
 
@@ -34,13 +34,20 @@ class Bar(NamedTuple):
     task: str
     cause: str
     detail: str
-    expression: str  # what is shared, if that is known
     file: Path
+    kind: str = ""  # of its Hazard, if it has one, like the next
+    expression: str = ""
+
+    @property
+    def safe_isolation(self) -> str:
+        """A lock guards nothing across child processes, and green runs only take turns at it."""
+        return GREEN if self.kind == LOCK else PROCESS
 
     @property
     def reason(self) -> str:
         detail = f" ({self.detail})" if self.detail else ""
-        return CAUSES[self.cause] + detail
+        cause = "its runs take turns at a lock" if self.kind == LOCK else CAUSES[self.cause]
+        return cause + detail
 
 
 def check_saved_bars(settings: Settings, modes: Modes) -> None:
@@ -65,10 +72,10 @@ def check_saved_bars(settings: Settings, modes: Modes) -> None:
     for bar in doubted.values():
         logger.warning(
             "An earlier version of greenworker has kept task %s in child processes, because %s. It now runs in green "
-            "threads. To keep it out of those, %s. If it is safe now, write isolation = green instead",
+            "threads. To decide where it runs, %s. Write isolation = green only if its runs may overlap",
             bar.task,
             bar.reason,
-            name_ini_lines(bar.task, PROCESS),
+            name_ini_lines(bar.task, bar.safe_isolation),
         )
 
 
@@ -78,9 +85,9 @@ def _describe(bars: list[Bar]) -> str:
             "An earlier version of greenworker has moved these tasks to child processes, as it has noted in "
             f"{bars[0].file}. This version moves no tasks, so they would run in green threads:",
             *(f"  {bar.task}, because {bar.reason}" for bar in bars),
-            "Add these lines to the worker's INI file (-C). For a task that you know to be safe now, write "
-            "isolation = green instead.",
-            *(ini_lines(bar.task, PROCESS) for bar in bars),
+            "Add these lines to the worker's INI file (-C). Write isolation = green only for a task whose runs may "
+            "overlap, such as one that you have cured, or whose lock guards what it shares.",
+            *(ini_lines(bar.task, bar.safe_isolation) for bar in bars),
         ]
     )
 
@@ -102,5 +109,5 @@ def _bars_in(file: Path) -> Iterator[Bar]:
     for task, newest in json.loads(file.read_bytes()).items():
         for row in newest, *newest.get("earlier", ()):
             if row["cause"] in CAUSES:
-                expression = row["hazard"][2] if row["hazard"] else ""
-                yield Bar(task, row["cause"], str(row["detail"]), str(expression), file)
+                finding = map(str, (row["hazard"] or ())[1:3])
+                yield Bar(task, row["cause"], str(row["detail"]), file, *finding)
