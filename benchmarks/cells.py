@@ -9,7 +9,6 @@ from typing import Any
 
 from benchmarks import (
     cores,
-    deploys,
     django_tasks,
     fairness,
     fan_out,
@@ -42,7 +41,7 @@ LATENCY_FLOOR = "floor (RabbitMQ, latency)"
 LARGER_PREFETCH = "greenworker (larger prefetch)"
 WITHOUT_EVENTS = "greenworker (without -E)"
 PROJECT = "greenworker (Celery project)"
-DEFAULT, ALL_GREEN, PREFORK_32 = "greenworker (default)", "greenworker (green)", "celery (prefork, 32)"
+LIGHT_GREEN, ALL_GREEN, PREFORK_32 = "greenworker (light tasks green)", "greenworker (green)", "celery (prefork, 32)"
 CHILDREN_4, PREFORK_4 = "greenworker (4 children)", "celery (prefork, 4)"
 ONE_PROCESS, TWO_PROCESSES = "greenworker (1 process)", "greenworker (2 processes)"
 DJANGO = "greenworker (Django)"
@@ -51,7 +50,7 @@ SAME_SLOTS = "greenworker (Django, 32)"
 ALWAYS_SHARED = "greenworker (Django, always)"
 ONLY_ORM = "greenworker (Django, only ORM)"
 SMALL_WORKER = "greenworker (Django, idle)"
-EIGHT_PROCESSES = "greenworker (--processes 8)"
+EIGHT_PROCESSES = "greenworker (--processes 8, green)"
 EIGHT_CHILDREN = "greenworker (--processes 8, tasks in children)"
 NAMED_WORKERS = "greenworker (named workers)"
 DJANGO_POOLS = tuple(name for name in CONTENDERS if name.startswith("celery (Django"))
@@ -59,12 +58,11 @@ PREFORK = "celery (Django, prefork, {})".format
 THREADED_POOLS = tuple(name for name in DJANGO_POOLS if "prefork" not in name)
 SHORT_TASK_POOLS = (PREFORK(2), PREFORK(32), *THREADED_POOLS)  # more children only compete for the cores
 WIDE_POOLS = (*map(PREFORK, (32, 48, 64, 90)), *THREADED_POOLS)  # two children would deliver ten webhooks a second
-NO_FLAGS, CELERY_NO_FLAGS, BEST_FIXED = "greenworker (no flags)", "celery (no flags)", "celery (-c 20)"
-TUNED = ("greenworker (-c 20)", BEST_FIXED)  # for a service that takes twenty calls at once
+AUTOMATIC, CELERY_NO_FLAGS, BEST_FIXED = "greenworker (--thread-safe -c auto)", "celery (no flags)", "celery (-c 20)"
+TUNED = ("greenworker (--thread-safe -c 20)", BEST_FIXED)  # for a service that takes twenty calls at once
 CELERY_THREADS, THREAD_SAFE = "celery (-P threads -c N)", "greenworker (--thread-safe -c N)"
 GRAPH_THREADS, GRAPH_THREAD_SAFE = "celery (LangGraph, -P threads)", "greenworker (LangGraph, --thread-safe)"
 TWO_CHILDREN, PREFORK_2 = "greenworker (--children 2)", "celery (-c 2)"
-NO_DISK = "greenworker (no disk)"
 BROKERS = {"RabbitMQ": "rabbitmq", "Redis": "redis", "the embedded broker": "embedded"}
 ON_POSTGRESQL = "greenworker (PostgreSQL)"
 POSTGRESQL_PEERS = {"pgqueuer": 1.0, "procrastinate": 0.1, "django-tasks-db": 0.1}  # the most of their CPU time
@@ -87,6 +85,8 @@ SHARED_BACKEND = (
     "Celery makes an object for its results' backend for each task, also where there is none, unless the setting "
     "`result_backend_thread_safe` lets its greenlets share one. It is off by default, and has no flag."
 )
+
+GREEN_DJANGO = "greenworker has `--isolation green`, and `-c auto` unless its name has a number."
 
 Medians = Mapping[str, Figures]  # contender -> its figures
 
@@ -119,7 +119,7 @@ class Cell:
     ``shown``: the figures that docs/explanation/performance.md has a row for, where one is not enough.
     ``tall``: it has too many figures for columns, so each is printed as a row.
     ``note``: what a reader has to know to judge its figures.
-    ``learned_from``: what greenworker has run before the measurement begins, if anything.
+    ``warm_up``: what greenworker has run before the measurement begins, if anything.
     """
 
     title: str
@@ -133,7 +133,7 @@ class Cell:
     shown: Sequence[str] = ()
     tall: bool = False
     note: str = ""
-    learned_from: str = ""
+    warm_up: str = ""
 
 
 def fair_cells() -> dict[str, Cell]:
@@ -155,7 +155,7 @@ def fair_cells() -> dict[str, Cell]:
     for title, broker in BROKERS.items():
         for name, (text, measure, goals) in rows.items():
             cells[f"fair-{name}-{broker}"] = Cell(
-                f"`fair` on {title}: {text}",
+                f"`fair` with `--thread-safe` on {title}: {text}",
                 partial(measure, broker=broker),
                 (who,),
                 goals,
@@ -166,14 +166,14 @@ def fair_cells() -> dict[str, Cell]:
 
 
 def order_cell(broker: str) -> Cell:
-    who = "greenworker (default, 2 processes)"
+    who = "greenworker (green, 2 processes)"
     return Cell(
-        f"The starts of 1,500 tasks of 53 ms on {broker}: `--processes 2` and prefork `-c 32`",
+        f"The starts of 1,500 tasks of 53 ms on {broker}: `--thread-safe -c auto --processes 2` and prefork `-c 32`",
         partial(order.burst, broker=BROKERS[broker], count=1_500, cpu_seconds=0.003),
         (who, PREFORK_32),
         (Goal(order.P95, read(who, order.P95), most=32),),
         shown=(order.MEDIAN, order.P95),
-        learned_from="one task",
+        warm_up="one task",
     )
 
 
@@ -275,6 +275,7 @@ def django_cell(
             Goal("times that with --processes auto", partial(over_best_celery, ours=ALL_CORES), least=max(least, 1.5)),
         ),
         tls=options.get("tls", False),
+        note=GREEN_DJANGO,
     )
 
 
@@ -288,15 +289,16 @@ def kept_cell(title: str, task: str, baseline: str, counts: tuple[int, int], lea
             Goal("times the tasks/s of prefork at the same -c", ratio(SAME_SLOTS, PREFORK(32), TASKS), least=least),
             Goal("times the tasks/s of the ORM, with always", ratio(ALWAYS_SHARED, ONLY_ORM, TASKS), least=0.9),
         ),
+        note=GREEN_DJANGO,
     )
 
 
-def cores_cell(title: str, *variants: str, large: bool) -> Cell:
+def cores_cell(title: str, *, large: bool) -> Cell:
     prefork = "celery (-c 8)"
     return Cell(
         title,
         partial(cores.eight_processes, large=large),
-        (EIGHT_PROCESSES, *variants, prefork),
+        (EIGHT_PROCESSES, EIGHT_CHILDREN, prefork),
         (
             Goal("times prefork's memory at the start", ratio(EIGHT_PROCESSES, prefork, cores.AT_START), most=1),
             Goal("times its memory after the tasks", ratio(EIGHT_PROCESSES, prefork, cores.AFTER_TASKS), most=1),
@@ -318,24 +320,24 @@ def mebibytes_after_tasks(medians: Medians) -> float:
 def over_older_commit(medians: Medians) -> float:
     """greenworker's successful tasks a second, over those of the first commit that ``--against`` names."""
     older = next((who for who in medians if "@" in who), "")  # KeyError if there is none
-    return ratio(NO_FLAGS, older, SUCCEEDED)(medians)
+    return ratio(AUTOMATIC, older, SUCCEEDED)(medians)
 
 
 def more_failures(medians: Medians) -> float:
-    return medians[NO_FLAGS][FAILED] - medians[CELERY_NO_FLAGS][FAILED]
+    return medians[AUTOMATIC][FAILED] - medians[CELERY_NO_FLAGS][FAILED]
 
 
 AS_GOOD_AS_PREFORK = (
     Goal("% of the tasks fail beyond those in prefork", more_failures, most=0),
-    Goal("times the rate of prefork", ratio(NO_FLAGS, CELERY_NO_FLAGS, SUCCEEDED), least=0.95),
-    Goal("times the run time of prefork", ratio(NO_FLAGS, CELERY_NO_FLAGS, RUN_TIME), most=2),
+    Goal("times the rate of prefork", ratio(AUTOMATIC, CELERY_NO_FLAGS, SUCCEEDED), least=0.95),
+    Goal("times the run time of prefork", ratio(AUTOMATIC, CELERY_NO_FLAGS, RUN_TIME), most=2),
 )
 AS_FAST_AS_BEFORE = (Goal("times the rate of the older commit", over_older_commit, least=0.85),)
 
 
 def overload_cell(title: str, goals: Sequence[Goal], task: str, count: int, delay: float = 0.0) -> Cell:
     return Cell(
-        title, partial(overload.backlog, task=task, count=count, delay=delay), (NO_FLAGS, CELERY_NO_FLAGS), goals
+        title, partial(overload.backlog, task=task, count=count, delay=delay), (AUTOMATIC, CELERY_NO_FLAGS), goals
     )
 
 
@@ -344,16 +346,15 @@ def hazard_cell(
 ) -> Cell:
     """``options`` are those of ``hazards.backlog``."""
     measure = partial(hazards.backlog, service=service, count=count, **options)
-    return Cell(title, measure, (NO_FLAGS, CELERY_NO_FLAGS, *tuned), goals, once=True)
+    return Cell(title, measure, (AUTOMATIC, CELERY_NO_FLAGS, *tuned), goals, once=True)
 
 
 def live_cell(title: str, most_wait: float, service: Service, arrivals: live.Arrivals, **options: Any) -> Cell:
     """``options`` are those of ``live.traffic``."""
     measure = partial(live.traffic, service=service, arrivals=arrivals, **options)
-    figure = live.MEDIAN if "restart_at" in options else live.P95
-    goal = Goal(figure, read(NO_FLAGS, figure), most=most_wait)
-    contenders = (NO_FLAGS, CELERY_NO_FLAGS, "celery (-P gevent -c 500)")
-    return Cell(title, measure, contenders, (goal,), once=True, learned_from=f"{options['counted_from']} s of traffic")
+    goal = Goal(live.P95, read(AUTOMATIC, live.P95), most=most_wait)
+    contenders = (AUTOMATIC, CELERY_NO_FLAGS, "celery (-P gevent -c 500)")
+    return Cell(title, measure, contenders, (goal,), once=True, warm_up=f"{options['counted_from']} s of traffic")
 
 
 def as_fast_as_threads(ours: str, celerys: str) -> Goal:
@@ -377,7 +378,7 @@ def fan_out_cell(name: str, title: str, *goals: Goal, warmup: float, **options: 
     """``options`` are those of ``fan_out.steady``."""
     measure = partial(fan_out.steady, warmup=warmup, **options)
     contenders = list(fan_out_contenders(name))
-    return Cell(title, measure, contenders, goals, tls=True, learned_from=f"{warmup:g} s of deliveries")
+    return Cell(title, measure, contenders, goals, tls=True, warm_up=f"{warmup:g} s of deliveries")
 
 
 def reuse_goal(cell: str, client: str, other_client: str, least: float) -> Goal:
@@ -389,20 +390,12 @@ def reuse_goal(cell: str, client: str, other_client: str, least: float) -> Goal:
     return Goal(text, ratio(reusing, other, fan_out.RATE), least=least)
 
 
-def deploy_goal(start: deploys.Start, unit: str, most: float) -> Goal:
-    return Goal(f"{unit} ({start.title})", read(NO_DISK, start.figure(unit)), most=most)
-
-
-def wrong_runs(medians: Medians) -> float:
-    return sum(medians[NO_DISK][start.figure(deploys.WRONG)] for start in deploys.STARTS)
-
-
 def loses(most: float) -> Goal:
-    return Goal(hazards.LOST, read(NO_FLAGS, hazards.LOST), most=most)
+    return Goal(hazards.LOST, read(AUTOMATIC, hazards.LOST), most=most)
 
 
 def reaches(least: float) -> Goal:
-    return Goal(SUCCEEDED, read(NO_FLAGS, SUCCEEDED), least=least)
+    return Goal(SUCCEEDED, read(AUTOMATIC, SUCCEEDED), least=least)
 
 
 def keeps(least: float) -> Goal:
@@ -410,11 +403,11 @@ def keeps(least: float) -> Goal:
 
 
 def percent_lost(medians: Medians) -> float:
-    return 100 * medians[NO_FLAGS][hazards.LOST] / medians[NO_FLAGS][hazards.ENDED]
+    return 100 * medians[AUTOMATIC][hazards.LOST] / medians[AUTOMATIC][hazards.ENDED]
 
 
 FEW_REFUSED = (Goal("% of the calls refused", percent_lost, most=1),)
-WITHIN_BUDGET = (Goal(hazards.PEAK, read(NO_FLAGS, hazards.PEAK), most=1.1 * hazards.BUDGET_MB),)
+WITHIN_BUDGET = (Goal(hazards.PEAK, read(AUTOMATIC, hazards.PEAK), most=1.1 * hazards.BUDGET_MB),)
 
 CELLS = {
     "fan-out": fan_out_cell(
@@ -480,21 +473,21 @@ CELLS = {
         ("greenworker (django.tasks)",),
     ),
     "django-memory": Cell(
-        "The Django project after 100 ORM updates: the defaults, against prefork `-c 1`",
+        "The Django project after 100 ORM updates: `-c 1` and `--isolation green`, against prefork `-c 1`",
         django_tasks.small_worker,
         (SMALL_WORKER, "greenworker (Django, green)", PREFORK(1)),
         (Goal("times the memory of prefork -c 1", ratio(SMALL_WORKER, PREFORK(1), mixed.PSS), most=1),),
     ),
-    "cores": cores_cell("The Django project with 100 MB more to import", EIGHT_CHILDREN, large=True),
+    "cores": cores_cell("The Django project with 100 MB more to import", large=True),
     "cores-small": cores_cell("The Django project as it is, with one model", large=False),
     "five-workers": named_workers_cell(
-        "Five workers and beat",
+        "Five workers with `isolation = green`, and beat",
         ("default", "notify", "export", "search", "backup"),
         Goal("MiB after the tasks", mebibytes_after_tasks, most=480),
         Goal("CPU seconds to start", lambda medians: medians[NAMED_WORKERS][cores.START_CPU], most=7),
     ),
     "two-workers": named_workers_cell(
-        "Two workers and beat", ("default", "notify"), Goal("MiB after the tasks", mebibytes_after_tasks, most=300)
+        "Two such workers and beat", ("default", "notify"), Goal("MiB after the tasks", mebibytes_after_tasks, most=300)
     ),
     "invoice": overload_cell("Take the next free number, in ten tries", AS_GOOD_AS_PREFORK, "invoice", 1_000),
     "stock": overload_cell("Hold a row lock for 50 ms; wait 1 s at most", AS_GOOD_AS_PREFORK, "stock", 160),
@@ -502,10 +495,10 @@ CELLS = {
     "partner": Cell(
         "Call a 200 ms server that takes 20 calls at once",
         partial(overload.backlog, task="partner", count=1_000, capacity=20),
-        (NO_FLAGS, CELERY_NO_FLAGS, *TUNED),
+        (AUTOMATIC, CELERY_NO_FLAGS, *TUNED),
         (
-            Goal("% of the tasks fail", read(NO_FLAGS, FAILED), most=1),
-            Goal("times the rate of the best fixed -c", ratio(NO_FLAGS, BEST_FIXED, SUCCEEDED), least=0.7),
+            Goal("% of the tasks fail", read(AUTOMATIC, FAILED), most=1),
+            Goal("times the rate of the best fixed -c", ratio(AUTOMATIC, BEST_FIXED, SUCCEEDED), least=0.7),
         ),
     ),
     "crawl": overload_cell("Fetch a 200 ms page; three in ten links are dead", AS_FAST_AS_BEFORE, "crawl", 4_000),
@@ -542,7 +535,7 @@ CELLS = {
     ),
     "outage": hazard_cell(
         "A service that hangs for the first 20 s",
-        (Goal("times as many lost as in prefork", ratio(NO_FLAGS, CELERY_NO_FLAGS, hazards.LOST), most=2),),
+        (Goal("times as many lost as in prefork", ratio(AUTOMATIC, CELERY_NO_FLAGS, hazards.LOST), most=2),),
         Service(hangs=(0, 20)),
         2_000,
         time_limit=25,
@@ -558,7 +551,7 @@ CELLS = {
         tasks=["retry_on_429"],
         time_limit=480,
     ),
-    # These two go green only after five runs of 2 s, so a round of the usual length would never reach the budget.
+    # With runs of 2 s, the limit grows slowly, so a round of the usual length would hardly test the budget.
     "upload": hazard_cell(
         "Hold 20 MB during a 2 s call", WITHIN_BUDGET, Service(seconds=2), 300, tasks=["upload"], time_limit=45
     ),
@@ -611,17 +604,9 @@ CELLS = {
         live.steady(5, until=30) + live.burst(30, at=10, account=SPENT),
         counted_from=10,
     ),
-    "live-deploy": live_cell(
-        "Eight calls of 3 to 9 s a second, after a restart",
-        2,
-        Service(seconds=6, spread=0.5),
-        live.steady(8, until=100),
-        restart_at=55,
-        counted_from=65,
-    ),
     "slow-calls": slow_calls_cell(
         100,
-        ("greenworker (finds out)", "greenworker (--min-concurrency N)"),
+        ("greenworker (slow calls, --thread-safe -c auto)",),
         Goal(slow_calls.PEAK, read(THREAD_SAFE, slow_calls.PEAK), most=150 * MIB / memory.MEGABYTE),
     ),
     "slow-calls-2000": slow_calls_cell(2_000, ()),
@@ -631,25 +616,6 @@ CELLS = {
         (GRAPH_THREAD_SAFE, GRAPH_THREADS),
         (as_fast_as_threads(GRAPH_THREAD_SAFE, GRAPH_THREADS),),
         once=True,
-    ),
-    "deploys": Cell(
-        "Eight task names, four calls of 2 s a second: five starts without a disk, each with 40 tasks queued",
-        deploys.five_starts,
-        (NO_DISK,),
-        (
-            deploy_goal(deploys.FIRST, deploys.CATCH_UP, most=40),
-            deploy_goal(deploys.SAME_CODE, deploys.CATCH_UP, most=15),
-            deploy_goal(deploys.SAME_CODE, deploys.CHILDREN, most=2),
-            deploy_goal(deploys.UNRELATED_EDIT, deploys.CATCH_UP, most=15),
-            deploy_goal(deploys.UNRELATED_EDIT, deploys.CHILDREN, most=2),
-            deploy_goal(deploys.TASK_EDIT, deploys.CATCH_UP, most=30),
-            Goal("wrong runs in all starts", wrong_runs, most=0),
-        ),
-        once=True,
-        tall=True,
-        note="The worker has caught up when the queued tasks have started, and no other has been waiting for more "
-        "than a second. The seconds count from its command. A run is wrong if it used another customer's key, or "
-        "was lost or repeated.",
     ),
     "empty": Cell(
         "Empty tasks on RabbitMQ, in each green pool",
@@ -708,7 +674,7 @@ CELLS = {
         "its tasks makes a connection to Redis of its own, which is several times slower.",
     ),
     "project": Cell(
-        "Empty tasks of an unchanged Celery project on RabbitMQ",
+        "Empty tasks of a Celery project with `--isolation green`, on RabbitMQ",
         rates.empty_tasks,
         (PROJECT, OURS, "celery (shared backend)"),
         (
@@ -718,26 +684,18 @@ CELLS = {
         note="greenworker runs the same app as Celery. " + SHARED_BACKEND,
     ),
     "project-results": Cell(
-        "Empty tasks of an unchanged Celery project, their results stored in Redis",
+        "Empty tasks of a Celery project with `--isolation green`, their results stored in Redis",
         partial(rates.empty_tasks, results=True),
         (PROJECT, "celery"),
         (Goal("times less CPU time a task than Celery", less_than("celery"), least=8),),
         note="Celery runs with `result_backend_thread_safe` and a higher `redis_max_connections`.",
     ),
     "project-sending": Cell(
-        "Tasks of an unchanged Celery project that send another task, RabbitMQ",
+        "Tasks of a Celery project with `--isolation green` that send another task, RabbitMQ",
         partial(rates.empty_tasks, task="sends"),
         (PROJECT, "celery (shared backend)"),
         (Goal("times less CPU time a task than Celery", less_than("celery (shared backend)"), least=2),),
         note="In greenworker the task goes on when RabbitMQ has confirmed the message, in Celery when it is written.",
-    ),
-    "project-auto": Cell(
-        "Empty tasks of an unchanged Celery project: `isolation = auto` compared with `green`",
-        rates.auto_beside_green,
-        (PROJECT,),
-        (Goal(rates.EXTRA_COST, read(PROJECT, rates.EXTRA_COST), most=5),),
-        learned_from="a short warm-up",
-        note="Both workers run at once on the same processors, so each needs more CPU time than it would alone.",
     ),
     "child-noop": Cell(
         "Empty tasks in 4 child processes: `--isolation process` and Celery's prefork, RabbitMQ",
@@ -748,21 +706,20 @@ CELLS = {
     ),
     "mixed": Cell(
         "200 I/O-bound (100 ms) and 2 CPU-bound (200 ms) tasks a second, then a backlog of 2,020: a Celery project on "
-        "Redis, with greenworker's defaults or prefork `-c 32`",
+        "Redis, with `isolation = green` for the first kind and `-c auto`, or prefork `-c 32`",
         mixed.light_and_heavy,
-        (DEFAULT, ALL_GREEN, PREFORK_32),
+        (LIGHT_GREEN, ALL_GREEN, PREFORK_32),
         (
-            Goal("times the median delay of prefork", ratio(DEFAULT, PREFORK_32, mixed.DELAY_P50), most=1),
-            Goal("times the p99 delay of prefork", ratio(DEFAULT, PREFORK_32, mixed.DELAY_P99), most=1),
-            Goal("times as fast as prefork at draining", ratio(PREFORK_32, DEFAULT, mixed.DRAIN), least=2),
-            Goal("times less memory than prefork", ratio(PREFORK_32, DEFAULT, mixed.PSS), least=6),
+            Goal("times the median delay of prefork", ratio(LIGHT_GREEN, PREFORK_32, mixed.DELAY_P50), most=1),
+            Goal("times the p99 delay of prefork", ratio(LIGHT_GREEN, PREFORK_32, mixed.DELAY_P99), most=1),
+            Goal("times as fast as prefork at draining", ratio(PREFORK_32, LIGHT_GREEN, mixed.DRAIN), least=2),
+            Goal("times less memory than prefork", ratio(PREFORK_32, LIGHT_GREEN, mixed.PSS), least=6),
         ),
         shown=(mixed.DELAY_P50, mixed.DELAY_P99, mixed.DRAIN, mixed.PSS),
-        learned_from=f"about {mixed.WARMUP} tasks",
-        note="The delay is that of the tasks that wait, after a warm-up in which greenworker learns which task "
-        "computes. Memory is that of all processes, during the backlog. Results are stored. Workers share all "
-        "processors with Redis and the client. On a slow machine this rate saturates prefork, whose delay then is "
-        "mostly time in the queue.",
+        warm_up=f"about {mixed.WARMUP} tasks",
+        note="The delay is that of the tasks that wait, after a warm-up. Memory is that of all processes, during the "
+        "backlog. Results are stored. Workers share all processors with Redis and the client. On a slow machine this "
+        "rate saturates prefork, whose delay then is mostly time in the queue.",
     ),
     "order-redis": order_cell("Redis"),
     "order-rabbitmq": order_cell("RabbitMQ"),
@@ -794,11 +751,11 @@ CELLS = {
         (Goal(rates.EXTRA_COST, own(rates.EXTRA_COST), most=5),),
     ),
     "watch": Cell(
-        "A Celery task that fills 1,000 objects, with `watch_shared_state` and without",
+        "A green Celery task that fills 1,000 objects, with `watch_shared_state` and without",
         rates.cost_of_watch,
         (PROJECT,),
         (Goal(rates.EXTRA_COST, read(PROJECT, rates.EXTRA_COST), most=1),),
-        learned_from="a short warm-up",
+        warm_up="a few hundred tasks",
         note="Python 3.11 does not watch green runs, so measure this with PYTHON=python3.12 or newer.",
     ),
     "metrics": Cell(

@@ -15,6 +15,8 @@ CELERY = "celery -A benchmarks.apps.celery worker -P gevent -c {slots} -l WARNIN
 MIXED = "greenworker worker -A benchmarks.apps.celery_mixed -l WARNING"
 SHOP = "-A benchmarks.apps.shop.celery worker -l INFO"
 POOLED_SHOP = SHOP.replace("shop.celery", "shop.pooled")
+# Older commits, with which ``--pairs`` compares, do not know --thread-safe.
+GREEN_SHOP = f"greenworker {SHOP} --isolation green"
 OFFICE = "-A benchmarks.apps.office.celery worker"
 SQLALCHEMY = "-A benchmarks.apps.celery_sqlalchemy worker -c 2"
 EXPORTS = "-A benchmarks.apps.celery_exports worker"
@@ -78,14 +80,13 @@ _CELERY = Contender(
     # With gevent, it else waits 0.1 s after each message for heartbeats on the connection that carries events.
     events="-E broker.heartbeat=0",
 )
-_SHOP = Contender("greenworker", f"greenworker {SHOP}", all_processors=True)
+_SHOP = Contender("greenworker", f"{GREEN_SHOP} -c auto", all_processors=True)
 # Without the test tools of .venv, of which httpcore and redis-py would import trio and OpenTelemetry
 _LEAN_SHOP = replace(_SHOP, environment="greenworker-lean", package="greenworker")
 # PostgreSQL would refuse a hundred connections.
 SHOP_POOLS = {"prefork": (1, 2, 32, 48, 64, 90), "threads": (64,), "gevent": (90,)}
 ASSISTANT_FLAGS = {
-    "finds out": "",
-    "--min-concurrency N": "--min-concurrency {slots}",
+    "slow calls, --thread-safe -c auto": "--thread-safe -c auto",
     "--thread-safe -c N": "--thread-safe -c {slots}",
 }
 FAN_OUT = "-A benchmarks.apps.celery_fan_out worker -c {slots} -l WARNING"
@@ -147,16 +148,16 @@ CONTENDERS = {
     **{name: each for cell in FAN_OUT_SLOTS for name, each in fan_out_contenders(cell).items()},
     "greenworker (Django)": _SHOP,
     "greenworker (Django, all cores)": replace(_SHOP, command=f"{_SHOP.command} --processes auto"),
-    "greenworker (Django, 32)": replace(_SHOP, command=f"{_SHOP.command} -c 32"),
+    "greenworker (Django, 32)": replace(_SHOP, command=f"{GREEN_SHOP} -c 32"),
     "greenworker (Django, always)": replace(
         _SHOP, command=f"{_SHOP.command} --worker-share-database-connections always"
     ),
     "greenworker (Django, only ORM)": replace(_SHOP, is_baseline=True),
-    "greenworker (Django, idle)": _LEAN_SHOP,
-    "greenworker (Django, green)": replace(_LEAN_SHOP, command=f"{_SHOP.command} --isolation green"),
-    "greenworker (--processes 8)": replace(_LEAN_SHOP, command=f"{_SHOP.command} --processes 8"),
+    "greenworker (Django, idle)": replace(_LEAN_SHOP, command=f"greenworker {SHOP} -c 1"),
+    "greenworker (Django, green)": _LEAN_SHOP,
+    "greenworker (--processes 8, green)": replace(_LEAN_SHOP, command=f"{_SHOP.command} --processes 8"),
     "greenworker (--processes 8, tasks in children)": replace(
-        _LEAN_SHOP, command=f"{_SHOP.command} --processes 8 --isolation process -c 8"
+        _LEAN_SHOP, command=f"greenworker {SHOP} --processes 8 -c 8"
     ),
     "celery (-c 8)": Contender("celery-django", f"celery {SHOP} -c 8", package="celery", processes=8),
     "greenworker (named workers)": replace(
@@ -185,16 +186,19 @@ CONTENDERS = {
         for pool, sizes in SHOP_POOLS.items()
         for size in sizes
     },
-    "greenworker (no flags)": Contender("greenworker", f"greenworker {OFFICE}", all_processors=True),
-    "greenworker (-c 20)": Contender("greenworker", f"greenworker {OFFICE} -c 20", all_processors=True),
+    **{
+        f"greenworker ({flags})": Contender("greenworker", f"greenworker {OFFICE} {flags}", all_processors=True)
+        for flags in ("--thread-safe -c auto", "--thread-safe -c 20")
+    },
     "celery (no flags)": Contender("celery-django", f"celery {OFFICE}", package="celery", all_processors=True),
     "celery (-P gevent -c 500)": Contender(
         "celery-django", f"celery {OFFICE} -P gevent -c 500", package="celery", all_processors=True
     ),
     "celery (-c 20)": Contender("celery-django", f"celery {OFFICE} -c 20", package="celery", processes=20),
-    "greenworker (--children 2)": Contender("greenworker", f"greenworker {EXPORTS} --children 2", all_processors=True),
+    "greenworker (--children 2)": Contender(
+        "greenworker", f"greenworker {EXPORTS} --children 2 -c auto", all_processors=True
+    ),
     "celery (-c 2)": Contender("celery", f"celery {EXPORTS} -c 2", processes=2),
-    "greenworker (no disk)": Contender("greenworker", "greenworker -A partners.celery worker"),
     "celery (-P threads -c N)": Contender(WITH_OPENAI, f"celery {ASSISTANT} -P threads -c {{slots}}", package="celery"),
     **{
         f"greenworker ({title})": Contender(WITH_OPENAI, f"greenworker {ASSISTANT} {flags}", package="greenworker")
@@ -206,20 +210,24 @@ CONTENDERS = {
     "greenworker (LangGraph, --thread-safe)": Contender(
         WITH_LANGGRAPH, f"greenworker {GRAPH} --thread-safe -c {{slots}}", package="greenworker"
     ),
-    "greenworker (SQLAlchemy, 2)": Contender("greenworker", f"greenworker {SQLALCHEMY}"),
+    "greenworker (SQLAlchemy, 2)": Contender("greenworker", f"greenworker {SQLALCHEMY} --thread-safe"),
     "celery (SQLAlchemy, 2)": Contender("greenworker", f"celery {SQLALCHEMY}", package="celery"),
     "greenworker": _GREENWORKER,
     "greenworker (eventlet)": replace(_GREENWORKER, command=f"{GREENWORKER} -P eventlet"),
     "greenworker (Celery project)": replace(
-        _GREENWORKER, command=GREENWORKER.replace("apps.greenworker:app", "apps.celery"), app="celery"
+        _GREENWORKER,
+        command=f"{GREENWORKER} --isolation green".replace("apps.greenworker:app", "apps.celery"),
+        app="celery",
     ),
     "greenworker (fair)": replace(
-        _GREENWORKER, command=GREENWORKER.replace("apps.greenworker:app", "apps.celery_customers")
+        _GREENWORKER, command=f"{GREENWORKER} --thread-safe".replace("apps.greenworker:app", "apps.celery_customers")
     ),
-    "greenworker (default)": Contender(environment="greenworker", command=MIXED, all_processors=True),
-    "greenworker (default, 2 processes)": Contender("greenworker", f"{MIXED} --processes 2", all_processors=True),
-    "greenworker (green)": Contender(
-        environment="greenworker", command=f"{MIXED} --isolation green", all_processors=True
+    "greenworker (light tasks green)": Contender(
+        "greenworker", f"{MIXED} -C benchmarks/apps/mixed.ini", all_processors=True
+    ),
+    "greenworker (green)": Contender("greenworker", f"{MIXED} --thread-safe -c auto", all_processors=True),
+    "greenworker (green, 2 processes)": Contender(
+        "greenworker", f"{MIXED} --thread-safe -c auto --processes 2", all_processors=True
     ),
     "greenworker (4 children)": Contender(
         environment="greenworker",

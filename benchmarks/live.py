@@ -1,10 +1,9 @@
-"""Tasks that arrive over time, with lulls, bursts and a deploy, and how long they wait to start."""
+"""Tasks that arrive over time, with lulls and bursts, and how long they wait to start."""
 
 from __future__ import annotations
 
 import random
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import replace
 
@@ -18,7 +17,6 @@ P95 = "wait in s, 95th percentile"
 UNSTARTED = "not started"
 ACCOUNTS = 20
 GRACE = 15.0  # seconds after the last task was sent
-STOP_TIMEOUT = 60.0
 
 Arrivals = list[tuple[float, str]]  # the second and the account of each task
 
@@ -36,9 +34,7 @@ def burst(count: int, at: float, account: str = "account0") -> Arrivals:
     return [(at, account)] * count
 
 
-def traffic(
-    trial: Trial, *, service: Service, arrivals: Arrivals, counted_from: float, restart_at: float | None = None
-) -> Figures:
+def traffic(trial: Trial, *, service: Service, arrivals: Arrivals, counted_from: float) -> Figures:
     """Measure the waits of the tasks that are sent from second ``counted_from`` on."""
     with trial.stand("redis", results=True) as stand, ExitStack() as stack:
         stand.environ["BENCH_SERVER"] = stack.enter_context(replace(service).running())
@@ -47,13 +43,7 @@ def traffic(
         session = stack.enter_context(stand.worker("-I", "benchmarks.apps.errands"))
         client.send_task("call", ("account0", None))
         session.expect("a task to begin", lambda: stand.tally.begun > 0)
-        with ThreadPoolExecutor(1) as thread:
-            sending = thread.submit(_send, client, arrivals, counted_from)
-            if restart_at is not None:
-                time.sleep(restart_at)
-                session.stop(STOP_TIMEOUT)
-                session = stack.enter_context(stand.worker("-I", "benchmarks.apps.errands"))
-            sent = sending.result()
+        sent = _send(client, arrivals, counted_from)
         session.wait(lambda: sum(stand.tally.noted_in_each) >= 2 * len(sent), GRACE)
         noted = stand.tally.noted
         waited = dict(zip(noted[::2], noted[1::2], strict=True))

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from benchmarks import cores, fleet, hazards, live, order, streams
 from benchmarks.cells import (
     ALWAYS_SHARED,
+    AUTOMATIC,
     BEST_FIXED,
     CELERY_NO_FLAGS,
     CHILDREN_4,
     DJANGO,
-    EIGHT_PROCESSES,
-    NO_FLAGS,
+    EIGHT_CHILDREN,
     OURS,
     PREFORK,
     PREFORK_4,
@@ -40,18 +40,20 @@ class Loss:
     others: Mapping[str, str]
 
 
-_KEEPING = {DJANGO: "", SAME_SLOTS: "at `-c 32`", ALWAYS_SHARED: "with `always`"}
+_KEEPING = {DJANGO: "at `-c auto`", SAME_SLOTS: "at `-c 32`", ALWAYS_SHARED: "with `always`"}
 LOSSES = {
-    "django-memory": Loss("A small worker, with its first child", PSS, {SMALL_WORKER: ""}, {PREFORK(1): "at `-c 1`"}),
+    "django-memory": Loss("A small worker, with one child", PSS, {SMALL_WORKER: ""}, {PREFORK(1): "at `-c 1`"}),
     "cores-small": Loss(
         "`--processes 8`, where each process has a child",
         cores.AFTER_TASKS,
-        {EIGHT_PROCESSES: ""},
+        {EIGHT_CHILDREN: ""},
         {"celery (-c 8)": "at `-c 8`"},
     ),
     "child-noop": Loss("An empty task in a child process", CPU, {CHILDREN_4: ""}, {PREFORK_4: ""}),
-    "invoice": Loss("Short tasks that compete for a row", SUCCEEDED, {NO_FLAGS: ""}, {CELERY_NO_FLAGS: ""}),
-    "report": Loss("Short tasks that compute", SUCCEEDED, {NO_FLAGS: ""}, {CELERY_NO_FLAGS: ""}),
+    "invoice": Loss(
+        "Short tasks that compete for a row", SUCCEEDED, {AUTOMATIC: "at `-c auto`"}, {CELERY_NO_FLAGS: ""}
+    ),
+    "report": Loss("Short tasks that compute", SUCCEEDED, {AUTOMATIC: "at `-c auto`"}, {CELERY_NO_FLAGS: ""}),
     "django-raw-wait": Loss(
         "Raw SQL and then a wait of 1 s. Each task "
         "[keeps its connection](../how-to/connections.md#tasks-that-keep-their-connections), unless "
@@ -69,19 +71,19 @@ LOSSES = {
     "partner": Loss(
         "A short backlog for a service that takes 20 calls at once",
         SUCCEEDED,
-        {NO_FLAGS: "", TUNED[0]: "at `-c 20`"},
+        {AUTOMATIC: "at `-c auto`", TUNED[0]: "at `-c 20`"},
         {CELERY_NO_FLAGS: "", BEST_FIXED: "at `-c 20`"},
     ),
     "notify-workers": Loss(
         "Three workers, which each find that service's limit for themselves",
         hazards.LOST,
-        {NO_FLAGS: ""},
+        {AUTOMATIC: "at `-c auto`"},
         {CELERY_NO_FLAGS: ""},
     ),
     "live-blip-early": Loss(
         "Ten calls of 3 s a second, with an outage of 3 s while the concurrency is still rising",
         live.P95,
-        {NO_FLAGS: ""},
+        {AUTOMATIC: "at `-c auto`"},
         {CELERY_NO_FLAGS: "", "celery (-P gevent -c 500)": "on gevent"},
     ),
     "streams-requests": Loss(
@@ -99,7 +101,7 @@ LOSSES = {
     "order-redis": Loss(
         "The order of starts with `--processes 2`",
         order.P95,
-        {"greenworker (default, 2 processes)": ""},
+        {"greenworker (green, 2 processes)": ""},
         {PREFORK_32: "at `-c 32`"},
     ),
     "fleet": Loss("The load on Redis", fleet.IDLE, {OURS: ""}, {"celery": "on gevent, without heartbeats"}),

@@ -15,6 +15,7 @@ from rich.console import Console
 from benchmarks import django_tasks, overload, streams
 from benchmarks.brokers import Brokers
 from benchmarks.cells import (
+    AUTOMATIC,
     CHILDREN_4,
     DJANGO,
     OURS,
@@ -55,7 +56,7 @@ class Pair:
 
 PAIRS = {
     "empty-redis": Pair(
-        "An empty task of a Celery project on Redis, against 0.6.0",
+        "An empty green task of a Celery project on Redis, against 0.6.0",
         PROJECT,
         f"{PROJECT}@{RELEASE_6}",
         "noop",
@@ -83,7 +84,9 @@ PAIRS = {
         "rabbitmq",
         has_database=False,
     ),
-    "django-webhook": Pair("A Django webhook, against 0.7.0", DJANGO, f"{DJANGO}@{RELEASE_7}", "deliver", 4_000),
+    "django-webhook": Pair(
+        "A green Django webhook with `-c auto`, against 0.7.0", DJANGO, f"{DJANGO}@{RELEASE_7}", "deliver", 4_000
+    ),
     "django-receiver": Pair(
         "The same with a `connection_created` receiver and `-c 32`, against prefork",
         SAME_SLOTS,
@@ -92,14 +95,18 @@ PAIRS = {
         3_000,
     ),
     "transactions": Pair(
-        "20 short SQLAlchemy transactions on psycopg2 with `-c 2`, against prefork",
+        "20 short SQLAlchemy transactions on psycopg2 with `--thread-safe -c 2`, against prefork",
         "greenworker (SQLAlchemy, 2)",
         "celery (SQLAlchemy, 2)",
         "transactions",
         1_500,
     ),
     "invoice": Pair(
-        "Take the next free number, against prefork", "greenworker (no flags)", "celery (no flags)", "invoice", 1_500
+        "Take the next free number with `--thread-safe -c auto`, against prefork",
+        AUTOMATIC,
+        "celery (no flags)",
+        "invoice",
+        1_500,
     ),
     "streams-requests": Pair(
         "A chunk with requests, against Celery's gevent pool", STREAMING, STREAMING_GEVENT, "stream_requests"

@@ -29,7 +29,7 @@ COMPUTED, COMPUTED_SECONDS = 15_000, 0.001
 TASKS = "tasks/s"
 CPU = "CPU µs a task"
 OVER_IDEAL = "times the ideal"
-EXTRA_COST, CPU_AUTO, CPU_GREEN = "% more CPU time", "µs with auto", "µs with green"
+EXTRA_COST = "% more CPU time"
 CPU_WITH, CPU_WITHOUT = "µs with it", "µs without"
 
 
@@ -49,13 +49,6 @@ def tasks_with_events(trial: Trial) -> Figures:
         return worked_off(stand, "noop", count=count, delivered=lambda: monitor.received() >= expected)
 
 
-def auto_beside_green(trial: Trial) -> Figures:
-    """CPU time of an empty task with ``isolation = auto`` and with ``green``."""
-    flags = ("--isolation", "auto"), ("--isolation", "green")
-    with_auto, with_green = _side_by_side(trial, "rabbitmq", flags, COMPARED, "noop")
-    return {EXTRA_COST: 100 * (with_auto / with_green - 1), CPU_AUTO: with_auto, CPU_GREEN: with_green}
-
-
 def cost_of_setting(trial: Trial, *, flag: str, on: str) -> Figures:
     """CPU time of a task that computes for 3 ms and waits five times, with a setting ``on`` and with it off."""
     with_it, without = _side_by_side(trial, "redis", ((flag, on), (flag, "no")), COMPARED_TYPICAL, "typical")
@@ -64,7 +57,7 @@ def cost_of_setting(trial: Trial, *, flag: str, on: str) -> Figures:
 
 def cost_of_watch(trial: Trial) -> Figures:
     """CPU time of a short task that does nothing but assign, with the watch for shared state and without."""
-    flags = [("--isolation", "auto", "--worker-watch-shared-state", switch) for switch in ("yes", "no")]
+    flags = [("--worker-watch-shared-state", switch) for switch in ("yes", "no")]
     with_it, without = _side_by_side(trial, "redis", flags, COMPARED // 5, "assigns")
     return {EXTRA_COST: 100 * (with_it / without - 1), CPU_WITH: with_it, CPU_WITHOUT: without}
 

@@ -59,11 +59,6 @@ class Session:
                 os.kill(pid, signal.SIGKILL)
         self._leader.wait(END_TIMEOUT)
 
-    def stop(self, timeout: float) -> None:
-        """Ask the command to shut down, and wait until it has."""
-        self._leader.terminate()
-        self._leader.wait(timeout)
-
     @property
     def pid(self) -> int:
         """Of the command itself."""

@@ -1,4 +1,4 @@
-"""A backlog of calls to a language model, on a worker that has learned nothing yet."""
+"""A backlog of calls to a language model, on a worker that has just started."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from benchmarks.processors import on_at_most
 from benchmarks.servers import BACKLOG, HOST, in_thread
 from benchmarks.trial import Figures, Trial
 
-CORES = 2  # a worker without flags starts with one task for each
+CORES = 2  # -c auto starts with one task for each
 TIMEOUT = 600.0
 SAMPLE_INTERVAL = 0.5
 ANSWER = json.dumps({"choices": [{"index": 0, "message": {"role": "assistant", "content": "Yes."}}]}).encode()

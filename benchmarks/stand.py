@@ -22,8 +22,7 @@ SEND_TIMEOUT = 90.0
 class Stand:
     """One contender with ``slots`` at an empty ``broker``; ``results`` is the URL of a store, where they are wanted.
 
-    Its workers run in the folder ``workplace``. Each finds what earlier ones have learned, in the state directory and
-    on the broker, so a worker that is to know nothing needs a new stand.
+    Its workers run in the folder ``workplace``.
 
     ``settle()`` waits until the broker has nothing left to do for what it was sent.
     """

@@ -27,14 +27,14 @@ def on_event(frame: FrameType, event: str, argument: object) -> None:
         calls[module, is_in_task, id(frame.f_code), id(caller.f_code), caller.f_lasti] += 1
 
 
-@shared_task(name="start_counting", isolation="green")
+@shared_task(name="start_counting")
 def start_counting() -> None:
     time.sleep(SETTLE_DELAY)
     sys.setprofile(on_event)
     tally.end()
 
 
-@shared_task(name="stop_counting", isolation="green")
+@shared_task(name="stop_counting")
 def stop_counting(path: str) -> None:
     """Write the fields of each ``CallSite`` to ``path``."""
     time.sleep(SETTLE_DELAY)

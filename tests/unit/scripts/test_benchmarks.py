@@ -13,7 +13,17 @@ import pytest
 
 from benchmarks import calls, environments, mixed, overload, page, record
 from benchmarks.__main__ import choose, read_arguments
-from benchmarks.cells import ALL_GREEN, CELERY_NO_FLAGS, CELLS, DEFAULT, NO_FLAGS, OURS, PREFORK_32
+from benchmarks.cells import (
+    ALL_CORES,
+    ALL_GREEN,
+    AUTOMATIC,
+    CELERY_NO_FLAGS,
+    CELLS,
+    DJANGO,
+    LIGHT_GREEN,
+    OURS,
+    PREFORK_32,
+)
 from benchmarks.contenders import find
 from benchmarks.losses import LOSSES
 from benchmarks.rates import CPU, TASKS
@@ -47,7 +57,7 @@ os.fork(), os.fork()
 signal.pause()
 """
 SPIN = "sh -c 'while :; do :; done' & wait"  # a child of a child
-WORKLOAD = calls.Workload("a task", "empty", recorded=200, backlog=100, processors=1)
+WORKLOAD = calls.Workload("a task", "empty", recorded=200, backlog=100)
 
 
 def test_tally_is_readable_from_another_process(tmp_path: Path) -> None:
@@ -87,17 +97,18 @@ def test_a_session_includes_grandchildren_in_another_session(tmp_path: Path) -> 
 
 def test_results_round_trip_through_file_and_appear_on_page(tmp_path: Path) -> None:
     path = tmp_path / "performance.json"
+    webhooks = {TASKS: 11_000.0, mixed.PSS: 123}
     celery = {"celery": [900, 1_100, 1_000], "celery (shared backend)": [2_000] * 3}
     record.write(
         {
             "amqp-noop": measured({OURS: [10_000, 12_000, 11_000], **celery}, failing="dramatiq"),
-            **{name: curve({CELLS[name].contenders[0]: {TASKS: 11_000, mixed.PSS: 123}}) for name in page.DRAWN},
+            **dict.fromkeys(page.DRAWN, curve({DJANGO: webhooks, ALL_CORES: webhooks})),
             "memory": curve({OURS: {"1,000": 9.0, "10,000": 8.9}, "celery": {"1,000": 24.0, "10,000": 23.8}}),
             "slots": curve({OURS: {"1,000": 90.0, "10,000": 89.0}, "celery": {"1,000": 240.0, "10,000": 238.0}}),
             "mixed": curve(
                 {
                     who: dict.fromkeys(CELLS["mixed"].shown, 1.0) | {mixed.PSS: megabytes}
-                    for who, megabytes in {DEFAULT: 111, ALL_GREEN: 66, PREFORK_32: 888}.items()
+                    for who, megabytes in {LIGHT_GREEN: 111, ALL_GREEN: 66, PREFORK_32: 888}.items()
                 }
             ),
         },
@@ -111,6 +122,7 @@ def test_results_round_trip_through_file_and_appear_on_page(tmp_path: Path) -> N
     assert "\n|  | MB (PSS) | 111 | 888 |  |" in texts[page.PAGE]
     drawn = ElementTree.fromstring(texts[page.PLOT]).iter("{http://www.w3.org/2000/svg}text")
     assert {OURS, "11,000", "123"} <= {text.text for text in drawn}
+    assert "(performance.svg)" in texts[page.PAGE]
 
 
 @pytest.mark.parametrize("rounds", [2, 3])
@@ -133,50 +145,50 @@ def test_row_shows_openssl_and_memory_and_needs_three_rounds(rounds: int) -> Non
     assert (row in text) == (rounds == 3)
 
 
+def test_page_has_no_plot_until_all_drawn_cells_are_measured() -> None:
+    files = page.files({"django-https": curve({ALL_CORES: {TASKS: 90, mixed.PSS: 150}})})
+    assert list(files) == [page.PAGE]
+    assert "## A Django project" in files[page.PAGE]() and "performance.svg" not in files[page.PAGE]()
+
+
 def test_page_names_the_rows_from_another_machine() -> None:
     machine = "a server, Debian"
     cells = {name: Measured("2026-01-02", machine, "", cell.contenders) for name, cell in record.read().items()}
     assert page.files(cells)[page.PAGE]().endswith("\nThe benchmarks ran on a server, Debian, 2026-01-02.\n")
-    cells["django-https"].machine = cells["django-memory"].machine = "a laptop, Debian"
-    cells["django-memory"].date = "2026-01-01"
+    cells["fan-out"].machine = cells["fleet"].machine = "a laptop, Debian"
+    cells["fleet"].date = "2026-01-01"
     assert page.files(cells)[page.PAGE]().endswith(
         "\nThe benchmarks ran on a server, Debian, 2026-01-02.\n"
-        "\nThese ran instead on a laptop, 2026-01-01 to 2026-01-02: `django-https`, `django-memory`.\n"
+        "\nThese ran instead on a laptop, 2026-01-01 to 2026-01-02: `fan-out`, `fleet`.\n"
     )
 
 
 def test_each_table_names_the_versions_of_its_rows() -> None:
     cells = record.read()
-    versions = {"mail": "0.9.0", "deploys": "0.9.0+abc"}
+    versions = {"fleet": "0.9.0", "postgresql": "0.9.0+abc"}
     for name, cell in cells.items():
         for rounds in cell.contenders.values():
             rounds.version = f"greenworker {versions.get(name, '0.10.0')}"
     text = page.files(cells)[page.PAGE]()
     assert text.count("|\n\nMeasured on ") == text.count("\n|---|")
-    assert "Measured on version 0.10.0, but `mail` on version 0.9.0.\n" in text
-    assert "Measured on a development version after 0.9.0.\nAt the first start" in text
+    assert "Measured on version 0.10.0, but `fleet` on version 0.9.0.\n" in text
+    assert "Measured on a development version after 0.9.0.\n" in text
 
 
-def test_each_table_says_what_the_worker_had_learned() -> None:
-    recorded = record.read()
-    cells = {name: recorded[name] for name in (*page.DRAWN, "live-blip-early", "django-memory")}
-    cells["mixed"] = curve({DEFAULT: dict.fromkeys(CELLS["mixed"].shown, 1.0)})
+def test_a_table_names_the_warm_ups_of_its_rows() -> None:
+    cells = {"fleet": record.read()["fleet"], "mixed": curve({LIGHT_GREEN: dict.fromkeys(CELLS["mixed"].shown, 1.0)})}
     lines = page.files(cells)[page.PAGE]().splitlines()
-    assert [line for line in lines if line.startswith("The worker had learned")] == [
-        "The worker had learned nothing.",
-        "The worker had learned from 30 s of traffic in `live-blip-early`. In the other rows, it had learned nothing.",
-        "The worker had learned from about 300 tasks in `mixed`.",
-    ]
+    assert [line for line in lines if line.startswith("The warm-up")] == ["The warm-up was about 300 tasks in `mixed`."]
 
 
 def test_failed_runs_count_towards_neither_rate_nor_run_time() -> None:
     ours, celery = overload.summarize([0.1, 0.2, 0.6, -9.0], seconds=2), overload.summarize([0.1], seconds=1)
-    cell = curve({NO_FLAGS: ours, CELERY_NO_FLAGS: celery})
+    cell = curve({AUTOMATIC: ours, CELERY_NO_FLAGS: celery})
     assert [value for _, value in goals("invoice", cell)] == [25, 1.5, 2]
     assert not list(goals("crawl", cell))
-    assert [value for _, value in goals("crawl", curve({NO_FLAGS: ours, f"{NO_FLAGS}@abc": celery}))] == [1.5]
+    assert [value for _, value in goals("crawl", curve({AUTOMATIC: ours, f"{AUTOMATIC}@abc": celery}))] == [1.5]
     text = page.files({**record.read(), "invoice": cell})[page.PAGE]()
-    assert "| successful tasks/s | 1.5 | 1 | `invoice` |" in text
+    assert "| successful tasks/s | 1.5 at `-c auto` | 1 | `invoice` |" in text
 
 
 @pytest.mark.parametrize("name", LOSSES)

@@ -65,7 +65,7 @@ def test_the_section_comes_first_and_has_a_row_for_each_contender() -> None:
         "|  | celery | failed | failed | failed | failed |\n"
     ) in section
     assert section.count(" | 7 |\n") == sum(len(cell.medians()) for cell in cells.values())
-    assert section.count("The worker had learned") == len(cells)
+    assert section.count("Measured on ") == len(cells)
     assert "`fan-out" not in text.replace(section, "").partition("\n## Method")[0]
 
 
