@@ -68,7 +68,6 @@ _EXAMPLE = re.compile(r"such as|any of|://|, or |=")  # without one, a value's d
 _SUMMARY_AND_GUIDE = re.compile(r"(.+?\.) .*(See docs/\S+)")
 # Setting -> how many sentences of its help text the page shows, and the page that has the rest
 _CONTINUED_IN = {
-    "[worker] max_tasks_per_child": (1, "docs/how-to/shared-state.md"),
     "[worker] share_database_connections": (1, "docs/how-to/connections.md"),
     "[worker] lazy_ca_certificates": (1, "docs/reference/integrations.md"),
     "[agent] class": (1, "docs/reference/extension-points.md"),
