@@ -38,7 +38,7 @@ class DriverThreads:
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
-        self.is_enabled = True  # if cleared, the driver blocks as it would without its integration
+        self.is_enabled = backend.green  # if cleared, the driver blocks as it would without its integration
         self._start_thread = backend.original("_thread", "start_new_thread")
         self._native_queue = backend.original("_queue", "SimpleQueue")
         self._empty = backend.original("_queue", "Empty")
