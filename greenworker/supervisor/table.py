@@ -85,9 +85,9 @@ class Generation:
 
 def _kind_of_import(settings: Settings) -> tuple[str, str]:
     """Return what decides whether a worker is monkey-patched: see ``cli/pool_choice``."""
-    is_stated = settings.origin("task", "isolation").is_set_by_operator
-    chooses_pool = settings.origin("worker", "pool").is_default and is_stated
-    return settings.worker.pool, settings.task.isolation if chooses_pool else ""
+    if not settings.origin("worker", "pool").is_default:
+        return settings.worker.pool, ""
+    return "", settings.task.isolation if settings.origin("task", "isolation").is_set_by_operator else ""
 
 
 def _may_preload(settings: Settings) -> bool:
