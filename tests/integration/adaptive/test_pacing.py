@@ -28,8 +28,11 @@ def scene(open_module_scene: OpenScene) -> Scene:
 def worker(scene: Scene, server: Postgres) -> Iterator[Worker]:
     environ = {**django_environ(server, scene.url), "RESULT_URL": scene.results_url}
     environ["PYTHONPATH"] += f":{scene.folder}"
-    # The tasks count each other in globals, for which an examination would bar them.
-    ini = {"worker": {"include": "paced_tasks", "database_connections": 4}, "task": {"isolation": "green"}}
+    # The tasks count each other in globals, so they have to run in one process.
+    ini = {
+        "worker": {"include": "paced_tasks", "concurrency": "auto", "database_connections": 4},
+        "task": {"isolation": "green"},
+    }
     files = {"paced_tasks.py": load_program("pacing/tasks")}
     with Worker(scene.folder, app="mysite", ini=ini, files=files, environ=environ) as started:
         yield started

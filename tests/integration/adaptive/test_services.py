@@ -1,4 +1,4 @@
-"""A worker without flags observes the calls of a Celery project's tasks, and keeps within their services' limits."""
+"""A worker observes the calls of a Celery project's tasks, and with ``-c auto`` keeps within their services' limits."""
 
 import json
 import math
@@ -30,6 +30,7 @@ from tests.support.worker import REPOSITORY
 # Seconds, where refusals are counted. If waits for a core are a large part of a run, the number of running tasks says
 # little about the calls at once, and the limit takes more refusals to find.
 SLOW_CALL = 0.5
+AUTO = ("-c", "auto", "--children", str(6 * cpu_count()))  # with more children than the tests' services take
 
 places = pytest.mark.parametrize("place", ["green", "child"])
 libraries = pytest.mark.parametrize("library", ["urllib", "requests", "thread", "httpx", "async_httpx", "aiohttp"])
@@ -49,7 +50,8 @@ def shared(open_module_scene):
     shop = Shop(open_module_scene("redis", results="redis"))
     with open_sink() as sink:
         shop.environ["SINK_DSN"] = f"http://key@127.0.0.1:{sink.server_port}/1"
-        with shop.worker(http={"listen": "127.0.0.1:0"}, **{"limit *.newsletter": {"max_running": 50}}) as shop.process:
+        sections = {"http": {"listen": "127.0.0.1:0"}, "limit *.newsletter": {"max_running": 50}}
+        with shop.worker(*AUTO, **sections) as shop.process:
             yield shop
             assert not re.search("Cannot adapt|Cannot observe|Traceback", shop.process.output)
 
@@ -134,7 +136,7 @@ def test_ssh_logins_keep_the_concurrency_of_prefork(shop, library):
         shop.environ["PYTHONPATH"] = f"{packages}:{REPOSITORY}"
     port = free_port()
     command = [sys.executable, "-c", load_program("services/ssh_server"), str(port)]
-    with subprocess.Popen(command, env={"PYTHONPATH": packages}, stdin=PIPE, stdout=PIPE) as server, shop.worker():
+    with subprocess.Popen(command, env={"PYTHONPATH": packages}, stdin=PIPE, stdout=PIPE) as server, shop.worker(*AUTO):
         assert server.stdout.readline() == b"ready\n"
         proxy = shlex.join([sys.executable, "-S", "-c", load_program("services/tcp_relay"), str(port)])
         for name in "green.log_in", "child.log_in":
@@ -144,7 +146,7 @@ def test_ssh_logins_keep_the_concurrency_of_prefork(shop, library):
             shop.run(name, library, port, count=60)
             row = shop.inspect("concurrency")[name]
             assert (row["limit"], row["cause"]) == (cpu_count(), "ssh")
-        assert shop.inspect("isolation")["verdicts"]["green.log_in"]["cause"] != "shares"
+        assert shop.inspect("isolation")["shared_state"] == []
 
 
 @pytest.mark.quick_cases("green")
@@ -210,31 +212,6 @@ def test_min_concurrency_runs_without_any_success_and_overrides_the_project(shop
         assert row["running"] == row["limit"] == count
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("place", ["green", "child"])
-def test_a_proven_concurrency_outlasts_a_restart_and_is_shared_with_a_new_node(shop, place, tmp_path):
-    task = f"{place}.notify"
-
-    def first_limit(name):
-        """Return the limit of a new worker while its first task runs."""
-        service = Service(seconds=100)
-        with service.running(free_port()) as host:
-            shop.client.send_task(task, [host], queue=name)
-            wait_until(lambda: service.serving)
-            node = f"{name}@{socket.gethostname()}"
-            (reply,) = shop.client.control.broadcast("concurrency", destination=[node], reply=True, timeout=30)
-        return reply[node][task]["limit"]
-
-    with Service(seconds=1.5).running(free_port()) as host, shop.worker() as worker:
-        assert all(shop.run(task, host, count=11 * cpu_count()))
-        assert worker.stop() == 0
-    with shop.worker("-Q", "restarted", name="restarted"):
-        restarted = first_limit("restarted")
-        with shop.worker("-Q", "new", "-l", "debug", name="new", worker={"state_directory": tmp_path / "new"}) as new:
-            new.wait_for_line("Synced with restarted@")
-            assert cpu_count() < first_limit("new") == restarted // 2
-
-
 @pytest.mark.quick_cases("green")
 @places
 @pytest.mark.parametrize("how", ["log", "retry"])
@@ -284,29 +261,26 @@ def test_the_operator_sees_the_service_and_a_section_that_protects_it(shared, re
 
 
 @pytest.mark.parametrize("place", ["green", pytest.param("child", marks=pytest.mark.full)])
-def test_a_limit_costs_a_few_calls_and_outlasts_a_restart(shop, place):
+def test_a_limit_costs_a_few_calls_and_ends_with_the_worker(shop, place):
     seconds = SLOW_CALL if place == "green" else 3 * SLOW_CALL  # a new child also has to start
     service = Service(seconds=seconds, capacity=3 * cpu_count())
     with service.running(free_port()) as host:
-        with shop.worker() as worker:
+        with shop.worker(*AUTO) as worker:
             refused = shop.run(f"{place}.notify", host, count=50 * cpu_count()).count(False)
             assert 0 < refused <= 6 * cpu_count()
             assert shop.inspect("services")[host]["limit"] is not None
             assert worker.stop() == 0
-        # That limit differs from the learned one if the last tasks ran during a probe or a back-off.
-        [saved] = (shop.scene.folder / "state").glob("services-*.json")
-        learned = json.loads(saved.read_text())[host]["ceiling"]
-        with shop.worker():
+        with shop.worker(*AUTO):
             shop.run(f"{place}.alert", host)
-            assert shop.inspect("services")[host]["limit"] == learned
+            assert shop.inspect("services")[host]["limit"] is None
 
 
 @pytest.mark.full
 def test_two_workers_share_a_small_service(shop):
     with (
         Service(seconds=SLOW_CALL, capacity=8 * cpu_count()).running(free_port()) as host,
-        shop.worker(),
-        shop.worker(name="second"),
+        shop.worker(*AUTO),
+        shop.worker(*AUTO, name="second"),
     ):
         refused = shop.run("green.notify", host, count=1_000).count(False)
         assert refused < 30
@@ -344,7 +318,7 @@ def test_observation_can_be_turned_off(shop):
 @pytest.mark.parametrize(("place", "arguments"), [("green", []), ("child", []), ("green", ["--processes", "2"])])
 def test_subprocesses_stay_within_the_memory_budget(shop, place, arguments):
     budget = 300 + 100 * cpu_count()
-    with shop.worker(*arguments, worker={"memory_budget": f"{budget}MiB"}) as worker:
+    with shop.worker(*AUTO, *arguments, worker={"memory_budget": f"{budget}MiB"}) as worker:
         results = [shop.client.send_task(f"{place}.convert") for _ in range(60 * cpu_count())]
         memory = TreeMemory(worker.pid)
         used = []

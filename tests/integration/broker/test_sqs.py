@@ -8,7 +8,6 @@ import sys
 import time
 import uuid
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -216,26 +215,3 @@ def test_beat_command_sends_without_a_lease(tmp_path, launcher):
         _, log = beat.communicate(timeout=30.0)
     assert beat.returncode == 0
     assert "Run only one" in log
-
-
-def test_what_is_learned_goes_to_the_redis_of_the_projects_settings(tmp_path, launcher):
-    """The namespace has another Redis on the default port, which the project does not name."""
-    project = Project(tmp_path, launcher)
-    with (tmp_path / "project.py").open("a") as file:
-        file.write('app.conf.update(result_backend="redis", redis_port=7000, redis_password="p@ss", redis_db=2)\n')
-
-    def keys(*options):
-        command = [*launcher, "redis-cli", "--no-auth-warning", *options, "keys", "*"]
-        return subprocess.run(command, capture_output=True, text=True, timeout=20.0, check=False)
-
-    named = "-p", "7000", "-a", "p@ss", "-n", "2"
-    with ExitStack() as stack:
-        for options in ["--port", "6379"], ["--port", "7000", "--requirepass", "p@ss"]:
-            command = [*launcher, "redis-server", "--bind", "127.0.0.1", "--save", "", *options]
-            server = stack.enter_context(subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL))
-            stack.callback(server.kill)
-        wait_until(lambda: keys().returncode == keys(*named).returncode == 0)
-        project.call("send", *["celery"] * 30)
-        with project.worker():
-            wait_until(lambda: "greenworker:learned" in keys().stdout + keys(*named).stdout, 60.0)
-        assert keys().stdout.strip() == ""

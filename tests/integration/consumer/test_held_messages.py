@@ -60,7 +60,7 @@ def test_the_recipe_for_long_tasks_holds_what_may_run(open_scene: OpenScene, bro
 
 
 @pytest.mark.full
-def test_the_recipe_for_long_tasks_holds_what_a_new_name_can_run(open_scene: OpenScene) -> None:
+def test_the_recipe_for_long_tasks_holds_what_a_prefork_project_can_run(open_scene: OpenScene) -> None:
     scene = open_scene("rabbitmq")
     scene.send("wait_for_file", ".", count=6)
     scene.send("wait_for_file", "never", count=94)
@@ -79,14 +79,11 @@ def test_the_recipe_for_long_tasks_holds_what_the_children_can_run(open_scene: O
 
 @pytest.mark.full
 @pytest.mark.parametrize("broker", ["rabbitmq", "redis"])
-@pytest.mark.parametrize("begins_green", [False, True])
-def test_the_recipe_for_long_tasks_reaches_past_etas_and_waiting_parents(
-    open_scene: OpenScene, broker: str, begins_green: bool
-) -> None:
+def test_the_recipe_for_long_tasks_reaches_past_etas_and_waiting_parents(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker, results="redis")
     scene.fill("light", count=20, countdown=300)
     scene.send("ask", count=150)
-    worker = start(scene, "first", begins_green=begins_green, result_backend=scene.results_url, **LONG_TASKS)
+    worker = start(scene, "first", "-c", "auto", result_backend=scene.results_url, **LONG_TASKS)
     wait_until(lambda: len(scene.ids("answered")) == 150, 60, "all answers", lambda: worker.output[-2_000:])
 
 

@@ -95,7 +95,7 @@ def quota(processes):
 
 @pytest.mark.parametrize("load", [neighbours, quota])
 def test_time_without_a_core_is_called_that_and_causes_no_finding(shop, load):
-    worker = start(shop, "--children", "4")
+    worker = start(shop, "-c", "4")
     process = psutil.Process(worker.pid)
     with load([process, *process.children(recursive=True)]), Service(seconds=0.02).running(free_port()) as host:
         for name, count in {"steps": 20, "green_steps": 20, "compute": 12, "nap": 60}.items():
@@ -103,7 +103,6 @@ def test_time_without_a_core_is_called_that_and_causes_no_finding(shop, load):
         run_all(shop, worker, "deliver", [(host,)] * 60)
         report = doctor(shop)
     assert [each["text"] for each in report["findings"] if each["level"] in {"warning", "problem"}] == []
-    assert "moves to child processes" not in worker.output
     tasks = {name.removeprefix("shop."): task for name, task in report["tasks"].items()}
     assert [name for name, task in tasks.items() if task["behavior"] == "blocks"] == []
     assert tasks["green_steps"]["longest_block"] == 0
@@ -120,25 +119,49 @@ def test_time_without_a_core_is_called_that_and_causes_no_finding(shop, load):
 def test_the_commands_show_where_each_name_runs_and_why(shop):
     worker = start(shop, "-c", "2")
     run_all(shop, worker, "steps", [()])
+    run_all(shop, worker, "green_steps", [()])
     with Service(seconds=0.1).running(free_port()) as host:
         run_all(shop, worker, "deliver", [(host,)] * 60)
-    for command in ["doctor"], ["inspect", "isolation"]:
-        shown = shop.run_with_workers(*command, "--timeout", "5s").stdout
-        assert re.search(r"shop.deliver +green +no shared state was found in \d+ runs", shown)
-        assert re.search(r"shop.steps +children +it has been rare so far", shown)
-        assert not re.search(r" blocks|clean|\[task |runs in child processes", shown)
-    assert "In child processes: shop.steps\n" in shop.run_with_workers("top", "--timeout", "5s").stdout
+    shop.environ["COLUMNS"] = "200"
+    report = shop.run_with_workers("doctor", "--timeout", "5s").stdout
+    assert re.search(r"shop.deliver .* mostly waits +process +green \(no shared state in \d+ runs\)", report)
+    assert re.search(r"shop.steps .* too few runs +process +unknown", report)
+    assert not re.search(r"clean|\[task ", report)
+    places = shop.run_with_workers("inspect", "isolation", "--timeout", "5s").stdout
+    assert re.search(r"shop.deliver, .*shop.steps +children +the project was written for prefork", places)
+    assert re.search(r"shop.compute, shop.nap +children +isolation = process", places)
+    assert re.search(r"shop.green_steps +green +isolation = green", places)
+    top = shop.run_with_workers("top", "--timeout", "5s").stdout
+    assert "In child processes: shop.deliver, shop.steps\n" in top
 
 
-def test_a_task_that_mostly_waits_is_not_sent_to_children_for_good(shop):
-    worker = start(shop, "--children", "2")
-    run_all(shop, worker, "mostly_waits", [()] * 24)
-    report = doctor(shop)
-    assert report["tasks"]["shop.mostly_waits"]["place"] == "green"
-    assert report["tasks"]["shop.mostly_waits"]["suits"] == "auto"
+def test_green_threads_suit_a_task_that_computes_a_little_after_a_long_wait(shop):
+    worker = start(shop, "-c", "2")
+    run_all(shop, worker, "mostly_waits", [()] * 12)
+    task = doctor(shop)["tasks"]["shop.mostly_waits"]
+    assert (task["isolation"], task["behavior"], task["suits"]) == ("process", "mostly waits", "green")
 
 
-@pytest.mark.parametrize("arguments", [[], ["--isolation", "process"]], ids=["default", "children"])
+def test_a_green_task_that_blocks_the_loop_gets_its_line_and_the_section_that_moves_it(shop):
+    line = r"shop.py:\d+ \(stalls\)"
+    worker = start(shop, "--thread-safe")
+    run_all(shop, worker, "stalls", [()])
+    logged = worker.wait_for_line("Event loop was blocked")
+    assert re.search(rf"shop.stalls\[.* was at \S*{line}", logged)
+    assert "add the lines '[task shop.stalls]' and 'isolation = process' to the worker's INI file" in logged
+    (finding,) = (each for each in doctor(shop)["findings"] if each["check"] == "blocking")
+    assert re.match(rf"shop.stalls kept other tasks from running for .*{line}", finding["text"])
+    assert shop.scene.client.control.inspect(NODE, 20.0).isolation()["tasks"] == {}
+
+    assert worker.stop() == 0
+    (shop.scene.folder / "fix.ini").write_text(finding["fix"].partition("\n")[2])
+    worker = start(shop, "--thread-safe", "-C", "fix.ini")
+    run_all(shop, worker, "stalls", [()])
+    assert list(shop.scene.client.control.inspect(NODE, 20.0).isolation()["tasks"]) == ["shop.stalls"]
+    assert "Event loop" not in worker.output
+
+
+@pytest.mark.parametrize("arguments", [[], ["--thread-safe", "-c", "auto"]], ids=["default", "green"])
 def test_one_broken_customer_among_healthy_ones_is_found(shop, arguments):
     worker = start(shop, *arguments)
     with Service(seconds=0).running(free_port()) as healthy, closed_port() as broken:

@@ -94,7 +94,7 @@ def test_result_backend_that_takes_only_uuids_is_healthy(tmp_path: Path, redis_u
 def test_doctor_reports_problems_inside_worker(open_scene: OpenScene) -> None:
     shop = Shop(open_scene("rabbitmq"), "native")
     shop.start(task={"time_limit": "1h"})
-    shop.wait_for(shop.send("spin", 2.5), "SUCCESS")  # a single shorter block is no reason to move
+    shop.wait_for(shop.send("spin", 2.5), "SUCCESS")  # a single shorter block is no finding
     shop.wait_for(shop.send("fail", "QueuePool limit of size 5 overflow 10 reached"), "FAILURE")
     for task_id in [shop.send("retry", 300) for _ in range(50)]:
         shop.wait_for(task_id, "RETRY")
@@ -102,7 +102,7 @@ def test_doctor_reports_problems_inside_worker(open_scene: OpenScene) -> None:
     problems, warnings = shop.findings("problem"), shop.findings("warning")
     assert "shop.retry was retried 50 times in a row: ConnectionError" in problems["retries"]
     assert "pool_size" in problems["connections"]
-    assert "set isolation = auto in its options or in [task shop.spin]" in warnings["blocking"]
+    assert "[task shop.spin]\nisolation = process" in warnings["blocking"]
     assert "shop.echo (1h)" in warnings["time limits"]
     assert "greenworker control -A shop:app resume celery" in warnings["queues"]
 

@@ -1,4 +1,4 @@
-"""The worker says when its own caution holds a backlog, and following its advice lifts the hold."""
+"""The worker says when a default holds back a backlog of waiting tasks, and following its advice lifts the hold."""
 
 import json
 import re
@@ -12,7 +12,7 @@ from greenworker.base.resources import cpu_count
 from tests.conftest import skip_or_fail
 from tests.support import speed
 from tests.support.monitoring import browser as browser_support
-from tests.support.monitoring.dashboard import text_of
+from tests.support.monitoring.dashboard import go, text_of
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -21,13 +21,16 @@ from tests.support.servers.redis_server import RedisServer
 pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 
 EMAIL = "Send Email [eu]*"
-HOLD = r"are in progress, because "
+HOLD = "mostly waits, but a worker process runs only"
+SOON = 2  # seconds until the warning, in most tests
+CORES = cpu_count()
 
 
 @pytest.fixture
 def shop(redis_url, tmp_path_factory, open_scene):
     with RedisServer(tmp_path_factory.mktemp("redis")) as server:
         shop = Shop(open_scene("redis", url=server.url()), "celery")
+        shop.environ["REPORT_AFTER"] = str(SOON)
         (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/holds"))
         yield shop
         shop.scene.close()
@@ -43,117 +46,151 @@ def send(shop, task, host, count):
         shop.scene.client.send_task(task, (host, number))
 
 
-def held(shop, because):
-    """Wait until the doctor has a finding with these words, and return it."""
-
-    def find():
-        report = json.loads(shop.run_with_workers("doctor", "--json", "--timeout", "3s").stdout)
-        return [each for each in report["findings"] if each["kind"] == "held" and re.search(because, each["text"])]
-
-    return wait_for_value(find)[0]
+def inspect(shop):
+    return shop.scene.client.control.inspect(NODE, 20.0)
 
 
-def flags_of(finding):
-    (line,) = re.findall(r"^-.*", finding["fix"], re.MULTILINE)
-    return shlex.split(line)
+def doctor(shop):
+    return json.loads(shop.run_with_workers("doctor", "--json", "--timeout", "3s").stdout)
+
+
+def held(shop):
+    """Wait until the doctor reports a hold, and return that only finding."""
+    (finding,) = wait_for_value(lambda: [each for each in doctor(shop)["findings"] if each["kind"] == "held"])
+    return finding
+
+
+def warning(worker):
+    """Wait for the warning, and return its text and its fix, having checked the gain that it promises."""
+    line = json.loads(worker.wait_for_line(HOLD, 90.0))
+    assert line["level"].upper() == "WARNING"
+    text, _, fix = line["message"].partition(". Fix: ")
+    running, backlog, per_core, gain = (int(each.replace(",", "")) for each in re.findall(r"\d[\d,]*", text))
+    assert running == CORES
+    assert backlog > 0
+    assert gain == round(per_core / running) >= 2
+    return text, fix
+
+
+def pids(worker, task):
+    """Return the processes in which a task has succeeded, which it returns."""
+    return {int(each) for each in re.findall(rf"{task}\[\S+ succeeded in \S+ \(?(\d+)", worker.output)}
+
+
+def wait_for_runs(worker, task, count):
+    worker.wait_for_line(rf"{task}\[\S+ succeeded", 120.0, count=count)
 
 
 def restart(shop, worker, service, *arguments):
     worker.kill()
-    shop.run("purge", "--force")
+    shop.scene.client.control.purge()
     wait_until(lambda: not service.serving, 60.0)
     service.peak = 0
     return start(shop, *arguments)
 
 
-def test_a_new_user_hears_of_the_examination_and_can_skip_it(shop):
-    service = Service(seconds=20)
-    with service.running() as host:
+def test_a_prefork_project_goes_from_the_warning_through_the_doctors_file_to_green_threads(shop):
+    del shop.environ["REPORT_AFTER"]
+    service, payments = Service(seconds=0.5), Service(seconds=0.5)
+    with service.running() as host, payments.running() as payments_host:
         worker = start(shop)
-        send(shop, "shop.ask", host, 100)
-        with speed.within(15, "seconds until the warning"):
-            logged = json.loads(worker.wait_for_line(HOLD))["message"]
-        waiting, running = map(int, re.match(r"(\d+) task.* wait.*, and only (\d+) run", logged).groups())
-        assert running == cpu_count()
-        assert 50 < waiting <= 100  # some may have been on their way between the broker and the worker
-        finding = held(shop, "its runs share no data")
-        assert flags_of(finding) == ["--thread-safe", "-c", "100"]
-        assert "\n--thread-safe -c 100\n" in logged
+        send(shop, "shop.charge", payments_host, 12)
+        wait_for_runs(worker, "shop.charge", 12)
+        sent_at = time.monotonic()
+        send(shop, "shop.ask", host, 300 * CORES)
+        text, fix = warning(worker)
+        delay = time.monotonic() - sent_at
+        assert delay >= 20
+        speed.at_most(delay, 30, "seconds until the warning")
+        assert text.startswith(f"Task shop.ask {HOLD} {CORES} at once, because each has a child process to itself")
+        finding = held(shop)
+        assert (finding["level"], finding["subject"]) == ("warning", "shop.ask")
+        assert finding["fix"].endswith("\ngreenworker doctor -A shop:app --write next.ini")
 
-        shop.environ["COLUMNS"] = "80"
-        report = shop.run_with_workers("doctor", "--timeout", "3s", "--write", "next.ini").stdout
-        assert re.match(r"\d+ task.* wait", report)
-        assert "too early to say" in report
-        assert "no file was written" in report
-        assert "restart the worker in" not in report
-        assert not (shop.scene.folder / "next.ini").exists()
-        assert worker.output.count("until it has checked") == 1
+        command = shlex.split(fix.partition("this command writes: greenworker ")[2])
+        report = shop.run_with_workers(*command, "--timeout", "3s").stdout
+        written = (shop.scene.folder / "next.ini").read_text()
+        assert re.findall(r"^\[task .*", written, re.MULTILINE) == ["[task shop.ask]", "[task shop.charge]"]
+        assert "you vouch" in written
+        assert worker.output.count(HOLD) == 1
+        assert service.peak == CORES
+        assert worker.pid not in pids(worker, "shop.ask")
 
-        restart(shop, worker, service, *flags_of(finding))
-        send(shop, "shop.ask", host, 100)
-        wait_until(lambda: service.peak == 100, 60.0, state=lambda: service.peak)
-        assert len(shop.scene.client.control.inspect(NODE, 20.0).isolation()["children"]) <= 1
+        (printed,) = re.findall(r"^\s*greenworker worker (.*)", report, re.MULTILINE)
+        worker = restart(shop, worker, service, *shlex.split(printed))
+        send(shop, "shop.ask", host, 300 * CORES)
+        wait_until(lambda: service.peak >= 10 * CORES, 60.0, state=lambda: service.peak)
+        payments.peak = 0
+        send(shop, "shop.charge", payments_host, 10 * CORES)
+        wait_for_runs(worker, "shop.charge", 10 * CORES)
+    assert pids(worker, "shop.ask") == {worker.pid}
+    assert worker.pid not in pids(worker, "shop.charge")
+    assert len(pids(worker, "shop.charge")) == payments.peak == inspect(shop).isolation()["max_children"] == CORES
+    assert HOLD not in worker.output
+
+
+def test_a_gevent_project_hears_once_of_the_flag_that_lets_more_run(shop):
+    service = Service(seconds=1)
+    with service.running() as host:
+        worker = start(shop, "-P", "gevent")
+        sent_at = time.monotonic()
+        send(shop, "shop.ask", host, 100 * CORES)
+        text, fix = warning(worker)
+        assert time.monotonic() - sent_at >= SOON
+        assert "because the concurrency is Celery's default" in text
+        flag = re.fullmatch(r"if your services take (\d+) calls at once, restart the worker with (-c \1)", fix)
+        assert re.search(r"restart the worker with -c \d+$", held(shop)["fix"])
+        wait_for_runs(worker, "shop.ask", service.calls + 7 * CORES)  # so the worker has looked again
+        assert worker.output.count(HOLD) == 1
+        assert service.peak == CORES
+
+        service.seconds = 5
+        restart(shop, worker, service, "-P", "gevent", *flag[2].split())
+        send(shop, "shop.ask", host, 2 * int(flag[1]))
+        wait_until(lambda: service.peak == int(flag[1]), 60.0, state=lambda: service.peak)
 
 
 @pytest.mark.parametrize(
-    ("task", "seconds", "count", "arguments", "because"),
+    ("task", "arguments", "sections"),
     [
-        ("ask", 15, 40, ["--thread-safe"], "allows one more for each run that succeeds"),
-        ("charge", 0.5, 600, [], "overwrite shared state"),
-        ("ask", 1, 600, ["--isolation", "process"], "each needs a child process .isolation = process"),
-        ("sync", 0.3, 400, ["--thread-safe"], "under one Redis lock"),
-        ("export", 2, 600, ["--thread-safe", "--worker-memory-budget", "250MiB"], "memory budget of 250 MiB"),
-        ("book", 2, 400, ["--thread-safe", "-c", "50", "--worker-database-connections", "4"], "database connections"),
+        ("shop.compute", [], {}),
+        ("shop.ask", [], {"limit shop.ask": {"max_running": 1}}),
+        ("shop.ask", ["--isolation", "process", "-c", str(CORES)], {}),
+        ("shop.ask", ["-P", "gevent", "-c", str(CORES)], {}),
     ],
-    ids=["growth", "bar", "process", "lock", "memory", "connections"],
+    ids=["computing", "limit", "chosen children", "chosen slots"],
 )
-def test_the_advised_flags_let_more_run_at_once(shop, request, *, task, seconds, count, arguments, because):
-    if task == "book":
-        shop.environ["DATABASE"] = request.getfixturevalue("postgresql_session").url()
-    service = Service(seconds=seconds)
-
-    def running():
-        return len(shop.scene.client.control.inspect(NODE, 20.0).active())
-
-    with service.running() as host:
-        worker = start(shop, *arguments)
-        send(shop, f"shop.{task}", host, count)
-        worker.wait_for_line(f"{HOLD}.*{because}", 60.0)
-        finding = held(shop, because)
-        before = max(service.peak if task != "charge" else 0, int(re.search(r"only (\d+) run", finding["text"])[1]))
-
-        restart(shop, worker, service, *arguments, *flags_of(finding))
-        send(shop, f"shop.{task}", host, count)
-        wait_until(lambda: running() >= 1.5 * before, 60.0, state=lambda: (running(), finding))
-        if "--min-concurrency" in flags_of(finding):  # which promises a number
-            wait_until(lambda: service.peak >= min(count, int(flags_of(finding)[-1])), state=lambda: service.peak)
+def test_a_backlog_that_no_default_holds_is_no_finding(shop, task, arguments, sections):
+    with Service(seconds=0.3).running() as host:
+        worker = start(shop, *arguments, **sections)
+        send(shop, task, host, 200 * CORES)
+        wait_for_runs(worker, task, 20 * (1 if sections else CORES))  # which takes several times SOON
+        assert shop.scene.waiting() or inspect(shop).reserved()
+        assert inspect(shop).vitals()["holds"] == []
+    assert HOLD not in worker.output
 
 
 def test_the_mail_limit_is_named_and_its_section_works_for_any_name(shop):
     service = Service(seconds=0.5, is_mail=True)
+    automatic = "--thread-safe", "-c", "auto"
     with service.running() as host:
-        worker = start(shop)
+        worker = start(shop, *automatic)
         send(shop, EMAIL, host, 1_000)
-        finding = held(shop, f"how many connections {host} accepts")
-        wait_until(lambda: service.calls > 20, 60.0)
+        wait_until(lambda: service.calls > 30, 60.0)
         report = shop.run_with_workers("doctor", "--timeout", "3s", "--write", "next.ini").stdout
-        assert f"but each worker lets only {cpu_count()} connect to {host}" in " ".join(report.split())
+        assert f"concurrency = auto lets {CORES} connect to {host}" in " ".join(report.split())
         assert "everything is a comment" in report
-        assert service.peak <= cpu_count()
+        assert service.peak <= CORES
 
-        section = finding["fix"].split("\n")[1:3]
         written = (shop.scene.folder / "next.ini").read_text()
-        for line in section:
-            assert f"\n# {line}\n" in written
-            written = written.replace(f"# {line}", line)
-        (shop.scene.folder / "next.ini").write_text(written)
-        restart(shop, worker, service, "-C", "next.ini")
+        count = int(re.search(r"^# max_running = (\d+)$", written, re.MULTILINE)[1])
+        (shop.scene.folder / "next.ini").write_text(re.sub(r"(?m)^# (?=\[limit |\w+ = \S+$)", "", written))
+        restart(shop, worker, service, *automatic, "-C", "next.ini")
         send(shop, EMAIL, host, 1_000)
-        wait_until(lambda: service.peak == int(section[1].split()[-1]), 60.0, state=lambda: service.peak)
+        wait_until(lambda: service.peak == count, 60.0, state=lambda: service.peak)
 
         send(shop, "Send Email [eu] digest", "127.0.0.1:1", 1)
-        facts = shop.scene.client.control.inspect(NODE, 20.0).deployment_facts()
-        assert facts["tasks"]["Send Email [eu] digest"]["sections"]["limit"] is None
+        assert inspect(shop).deployment_facts()["tasks"]["Send Email [eu] digest"]["sections"]["limit"] is None
         for command in "pause_task", "resume_task":
             done = shop.run("control", command, EMAIL, "--timeout", "10s")
             assert done.returncode == 0, done.stdout + done.stderr
@@ -162,13 +199,13 @@ def test_the_mail_limit_is_named_and_its_section_works_for_any_name(shop):
 def test_the_mail_limit_is_named_before_the_concurrency_becomes_automatic(shop):
     service = Service(seconds=0.2, is_mail=True)
     with service.running() as host:
-        start(shop, "--isolation", "process", "-c", "2")
+        start(shop, "-c", "2")
         send(shop, EMAIL, host, 60)
         wait_until(lambda: service.calls >= 40, 90.0)
         report = shop.run_with_workers("doctor", "--timeout", "3s", "--write", "next.ini").stdout
     sentences = " ".join(report.split())
-    assert f"but each worker lets only 2 connect to {host} unless it has a max_running" in sentences
-    assert "At present, a fixed concurrency lets a worker process run only 2 tasks at once." in sentences
+    assert f"but without a max_running, concurrency = auto lets 2 connect to {host}" in sentences
+    assert "At present, a worker process runs at most 2 tasks at once." in sentences
     assert "Each worker runs only 2 at once" in (shop.scene.folder / "next.ini").read_text()
 
 
@@ -178,54 +215,23 @@ def test_a_brief_lock_before_a_slow_mail_does_not_limit_the_task_to_one_run(shop
         start(shop)
         send(shop, "shop.count_and_mail", host, 40)
         wait_until(lambda: service.calls >= 30, 90.0)
-        report = json.loads(shop.run_with_workers("doctor", "--json", "--timeout", "3s").stdout)
+        report = doctor(shop)
     assert report["tasks"]["shop.count_and_mail"]["locks"]
     assert not [each for each in report["findings"] if each["check"] == "locks"]
 
 
-def test_without_a_limit_store_the_advice_on_mail_is_a_flag(open_scene):
-    shop = Shop(open_scene("rabbitmq"), "celery")
-    (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/holds"))
-    service = Service(seconds=0.5, is_mail=True)
-    with service.running() as host:
-        worker = start(shop, "--thread-safe")
-        send(shop, EMAIL, host, 500)
-        flags = flags_of(held(shop, "how many connections"))
-        restart(shop, worker, service, "--thread-safe", *flags)
-        send(shop, EMAIL, host, 500)
-        wait_until(lambda: service.peak == int(flags[-1]), 60.0, state=lambda: service.peak)
-
-
-def test_tasks_that_compute_or_wait_for_a_setting_are_no_finding(shop):
-    with Service(seconds=1).running() as host:
-        worker = start(shop, **{"limit shop.ask": {"max_running": 1}, "task shop.compute": {"time_limit": "8s"}})
-        send(shop, "shop.ask", host, 30)
-        send(shop, "shop.compute", host, 3 * cpu_count())
-        worker.wait_for_line(r"time limit .* exceeded for shop.compute", 60.0)
-        assert HOLD not in worker.output
-
-
-def test_long_tasks_that_queue_are_examined_however_few_they_are(shop):
-    with Service(seconds=6).running() as host:
-        worker = start(shop, "-c", "2")
-        send(shop, "shop.ask", host, 8)
-        worker.wait_for_line("shop.ask goes green: no shared state was found", 60.0)
-
-
-def test_the_overview_shows_the_hold_and_agrees_with_the_banner(shop, request):
+def test_the_dashboard_shows_the_hold_and_agrees_with_the_banner(shop, request):
     skip_or_fail(request, browser_support.missing())
-    with Service(seconds=120).running() as host, browser_support.Browser(shop.scene.folder / "browser") as browser:
+    with Service(seconds=0.5).running() as host, browser_support.Browser(shop.scene.folder / "browser") as browser:
         worker = start(shop, http={"listen": "127.0.0.1:0"})
         browser.open(re.search(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))[0])
-        sent_at = time.monotonic()
-        send(shop, "shop.ask", host, cpu_count() + 3)
-        browser.wait_for(f"{text_of('faults')}.includes('--thread-safe')", 60.0)
-        speed.at_most(time.monotonic() - sent_at, 15, "seconds until the finding")
-        browser.wait_for("document.querySelector('[data-of=waiting]').textContent === '3'")
+        send(shop, "shop.ask", host, 300 * CORES)
+        browser.wait_for(f"{text_of('faults')}.includes('--write next.ini')", 60.0)
         assert "token" not in browser.evaluate("document.body.innerText")
 
-        usual, most = re.search(r"up to (\d+) process.*up to (\d+) if", worker.output).groups()
-        assert f"up to {usual} ({most} if" in browser.evaluate(text_of("isolated-note"))
-        assert f"{usual}, or {most} if" in shop.run_with_workers("inspect", "isolation", "--timeout", "3s").stdout
-        assert "celery." not in browser.evaluate(text_of("isolated"))
-        browser.picture(shop.scene.folder / "overview.png", 1200, "light")
+        assert f"up to {CORES} process(es), for all tasks" in worker.output
+        go(browser, "worker")
+        browser.wait_for(f"{text_of('isolated-note')}.includes('{CORES} busy of up to {CORES},')")
+        places = browser.evaluate(text_of("isolated"))
+        assert re.search(r"shop.ask\s+children\s+the project was written for prefork", places)
+        assert "celery." not in places

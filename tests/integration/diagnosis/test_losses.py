@@ -100,8 +100,8 @@ def test_one_restart_with_the_written_file_ends_the_losses(shop):
     assert (service.refused, warnings(report), warnings(report, "refusals")) == (0, "", "")
 
 
-@pytest.mark.parametrize(("isolation", "place"), [("green", "green"), ("process", "children")])
-def test_failed_and_caught_errors_are_counted_and_advised_commands_run(shop, isolation, place):
+@pytest.mark.parametrize("isolation", ["green", "process"])
+def test_failed_and_caught_errors_are_counted_and_advised_commands_run(shop, isolation):
     start(shop, "-c", "2", "--isolation", isolation)
     run_all(shop, *[("divide", 0), ("divide", 1), ("catches",), ("polls",), ("expects",)] * 2)
     report = doctor(shop)
@@ -109,7 +109,7 @@ def test_failed_and_caught_errors_are_counted_and_advised_commands_run(shop, iso
         ("shop.catches", "2 of 2"),
         ("shop.divide", "2 of 4"),
     ]
-    assert report["tasks"]["shop.divide"]["tally"]["bad"][place] == 2
+    assert report["tasks"]["shop.divide"]["tally"]["bad"]["all"] == 2
     assert report["tasks"]["shop.catches"]["suits"] == "unknown"
 
     shop.environ["COLUMNS"] = "100"
@@ -139,7 +139,7 @@ def test_failures_above_the_baseline_get_a_limit(shop):
 def test_one_outage_gets_no_limit(shop, task):
     service = Service(seconds=0.5, outage=(8, 10))
     with service.running() as host:
-        start(shop, "--thread-safe")
+        start(shop, "--thread-safe", "-c", "auto")
         for _ in range(4):
             run_all(shop, (task, host), (task, host))
         while not service.refused:
@@ -155,7 +155,7 @@ def test_one_outage_gets_no_limit(shop, task):
 def test_refusals_that_do_not_depend_on_the_load_get_no_limit(shop):
     service = Service(seconds=0.5, flaky_share=0.1)  # as with one broken customer on a shared host
     with service.running() as host:
-        start(shop, "-c", "4", "--isolation", "process")
+        start(shop, "-c", "4")
         run_all(shop, *[("deliver", host)] * 120)
     report = doctor(shop, "--write", "next.ini")
     assert report["tasks"]["shop.deliver"]["caught"] == service.refused > 0
@@ -190,7 +190,7 @@ def test_a_lock_gets_its_limit_before_any_run_has_given_up(shop):
     report = shop.run_with_workers("doctor", "--timeout", "3s", "--write", "next.ini").stdout
     assert re.match(r"1 busy task name.*\n  shop.purge: about \d", report)
     assert written(shop)["limit shop.*index"] == ONE_AT_A_TIME
-    assert "task shop.purge" not in written(shop), "its verdict is enough"
+    assert written(shop)["task shop.purge"] == {"isolation": "green"}
 
 
 def test_a_lock_that_runs_are_meant_to_skip_gets_no_limit(shop):

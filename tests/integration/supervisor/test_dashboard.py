@@ -233,7 +233,8 @@ def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_p
     much["queues"][3] |= {"depth": 500, "consumers": 0}
     much["broker"] = {"product": "Redis", "alarms": ["memory"], "evicted_keys": 7, "evicted_at": real["time"]}
     much["results_fault"] = "Connection refused"
-    much["isolation"] = {"busy": 1, "max_children": 2, "waiting": 3, "tasks": [{"name": "a.b", "reason": "it blocks"}]}
+    much["isolation"] = {**real["isolation"], "busy": 1, "max_children": 2, "waiting": 3}
+    much["isolation"]["tasks"] = [{"name": "a.b", "reason": "isolation = process"}]
     much["concurrency"] = [{"name": "a.b", "limit": 15, "running": 14, "waiting": 1_200, "reason": "runs failed"}]
     for each in much["tasks"]:
         each["lately"] = {"ended": 0, "failed": 0, "retried": 0}
@@ -407,8 +408,7 @@ def test_tasks_that_wait_for_a_limit_are_not_called_due_later(browser: Browser, 
 
 def test_periodic_ids_and_chosen_children_are_readable(browser: Browser, stub_server: StubServer) -> None:
     answers = quiet_answers(browser)
-    verdict = {"name": "shop.tick", "place": "barred", "cause": "setting", "reason": "isolation = process"}
-    answers["status"]["isolation"]["verdicts"] = [verdict]
+    answers["status"]["isolation"]["tasks"] = [{"name": "shop.tick", "reason": "isolation = process"}]
     answers["status"]["detailed"] = True
     task = {"id": "shop.tick:2031-01-31T14:00:00Z", "name": "shop.tick", "state": "SUCCESS", "at": 1}
     stub_server({**answers, "search": {"tasks": [task]}, "running": {"total": 0, "running": [], "silent": []}})

@@ -113,9 +113,9 @@ def test_metrics_count_child_processes(fleet: tuple[Scene, Site, dict[str, str]]
     scene, site, _ = fleet
     scene.send("size", "text")
     site.wait_for_metrics('task_isolated{task="tests.size"} 1.0', "children 1.0", "tasks_waiting_for_child 0.0")
-    assert [task["name"] for task in site.get("/status").json()["isolation"]["tasks"]] == ["tests.size"]
-    (verdict,) = site.get("/status").json()["isolation"]["verdicts"]
-    assert (verdict["name"], verdict["place"], verdict["cause"]) == ("tests.size", "barred", "setting")
+    isolation = site.get("/status").json()["isolation"]
+    assert isolation["tasks"] == [{"name": "tests.size", "reason": "isolation = process"}]
+    assert "tests.add" in [task["name"] for task in isolation["green_tasks"]]
 
 
 def test_concurrency_limit_is_reported_per_task(fleet: tuple[Scene, Site, dict[str, str]]) -> None:

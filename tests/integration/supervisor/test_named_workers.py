@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import socket
 
@@ -121,6 +122,21 @@ def test_a_worker_may_have_several_processes_or_another_pool(service):
     assert service.events("import") == ["import"] * 2
     for event in "init", "ready":
         assert sorted(service.events(event)) == [f"{event}:{name}" for name in ("default", "native", "wide")]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("setting", ["pool = gevent\npreload = yes", "isolation = green"])
+@pytest.mark.parametrize("is_first", [False, True])
+def test_only_the_worker_with_green_tasks_is_patched(service, setting, is_first):
+    sections = ["[worker plain]\nqueues = plain\n", f"[worker green]\nqueues = green\n{setting}\n"]
+    service.write("".join(reversed(sections) if is_first else sections))
+    with service.running() as worker:
+        for name in "plain", "green":
+            described = service.describe(name)
+            assert described["patched"] == (described["pid"] == service.pid_of(name)) == (name == "green")
+        assert sorted(re.findall(r"^  pool +(\w+)", worker.output, re.MULTILINE)) == ["gevent", "threads"]
+        assert worker.stop() == 0
+    assert "Traceback" not in worker.output
 
 
 @pytest.mark.full

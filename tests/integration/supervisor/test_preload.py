@@ -32,7 +32,6 @@ NODE_READY = r"@\S+ ready$"
 MODES = {
     "default": (),
     "green": ("--task-begins-green",),
-    "children": ("--isolation", "process"),
     "eventlet": ("-P", "eventlet", "--worker-preload"),
     "threads": ("-P", "threads", "--worker-preload"),
 }
@@ -96,7 +95,7 @@ def test_processes_share_the_import_and_nothing_else(project: Project, mode: str
     assert len(set(project.pids("worker_shutting_down"))) == 3
     initialized = project.pids("worker_process_init")
     assert {each["pid"] for each in described} <= set(initialized)
-    in_each_worker = {"default": 3, "children": 2}.get(mode, 1)  # by default, two children and the worker itself
+    in_each_worker = 2 if mode == "default" else 1  # its two children, or the worker itself
     assert len(initialized) == len(set(initialized)) <= 3 * in_each_worker
     assert not set(initialized) & set(project.pids("import"))
     for name in NODES:
@@ -105,7 +104,7 @@ def test_processes_share_the_import_and_nothing_else(project: Project, mode: str
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("mode", "preload"), [("default", "yes"), ("green", "yes"), ("children", "no")])
+@pytest.mark.parametrize(("mode", "preload"), [("default", "yes"), ("green", "yes"), ("default", "no")])
 def test_fork_imports_no_more_of_greenworker(project: Project, mode: str, preload: str) -> None:
     """Each fork would have its own copy, and after an upgrade it would be of another version."""
     project.write_extra(load_program("preload/late_imports"))
@@ -203,8 +202,7 @@ def test_the_template_is_to_its_forks_what_the_parent_is_in_prefork(project: Pro
         later = project.run_on_each("use")
         assert [each["count"] for each in first + later] == [1, 2, 3, 4, 5, 6]
         assert all(each["is_whole"] for each in first + later)
-        indexes = [6, 7, 8] if mode == "green" else [0, 1, 2]  # the first six are kept for children
-        assert sorted(each["index"] for each in later) == indexes
+        assert sorted(each["index"] for each in later) == [0, 1, 2]
         assert {served_by(int(port)) for port in ports.values()} == {template_of(worker)}
         assert project.send("asks", "worker").get(TIMEOUT) is False
         for name in NODES:
@@ -214,7 +212,7 @@ def test_the_template_is_to_its_forks_what_the_parent_is_in_prefork(project: Pro
     for event in "worker_init", "worker_ready", "cleared", "worker_shutdown", "atexit":
         assert project.pids(event) == [template_of(worker)], event
     assert len(project.pids("greeted")) == 1
-    assert len(project.pids("late")) == (0 if mode == "children" else 5)
+    assert len(project.pids("late")) == (0 if mode == "default" else 5)
     assert not list(project.scene.folder.glob("certificate-*"))
     assert "Traceback" not in worker.output
 
@@ -246,9 +244,23 @@ def test_each_process_imports_a_project_that_is_not_for_forking(
 ) -> None:
     project.write_extra(extra)
     with project.worker(*arguments) as worker:
-        assert len(project.pids("import")) == 3
-        assert len(project.pids("worker_init")) == len(project.pids("worker_ready")) == 3
+        starts = 2 if "'threads'" in extra else 1  # only the import shows that these tasks run green
+        assert len(project.pids("import")) == len(project.pids("worker_init")) == 3 * starts
+        assert len(set(project.pids("import"))) == len(project.pids("worker_ready")) == 3
         assert "Not preloading" not in worker.output
+
+
+@pytest.mark.full
+def test_a_green_task_that_only_the_import_shows_costs_one_more_import(project: Project) -> None:
+    project.write_extra(load_program("preload/one_green_task"))
+    with project.worker() as worker:
+        pids = [project.pid_of(name) for name in NODES]
+        assert project.run_on_each("green") == pids
+        assert not {each["pid"] for each in project.run_on_each("describe")} & set(pids)
+        assert len(project.pids("import")) == 2
+        assert project.pids("worker_ready") == [template_of(worker)]
+        assert worker.stop() == 0
+    assert "Traceback" not in worker.output
 
 
 @pytest.mark.full

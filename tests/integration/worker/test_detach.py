@@ -54,7 +54,7 @@ def stop(folder, pid):
     "flags",
     [
         "",
-        pytest.param("--isolation process", marks=pytest.mark.full),
+        pytest.param("--thread-safe", marks=pytest.mark.full),
         pytest.param("--processes 2", marks=pytest.mark.full),
         pytest.param("-P eventlet", marks=pytest.mark.full),
     ],
@@ -78,7 +78,8 @@ def test_reload_keeps_the_pid_and_stderr_follows_a_rotated_log(tmp_path, client)
     project = tmp_path / "proj.py"
     project.write_text(project.read_text().replace("x + y", "os.write(2, b'from C code') and os.getpid()"))
     os.kill(pid, signal.SIGHUP)
-    wait_until(lambda: client.send_task("proj.add", (1, 2)).get(TIMEOUT) == pid, TIMEOUT)
+    wait_until(lambda: client.send_task("proj.add", (1, 2)).get(TIMEOUT) != 3, TIMEOUT)
+    assert psutil.Process(pid) in psutil.Process(client.send_task("proj.add", (1, 2)).get(TIMEOUT)).parents()
     assert "from C code" in (tmp_path / "node.log").read_text()
     stop(tmp_path, pid)
 

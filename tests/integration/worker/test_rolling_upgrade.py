@@ -259,29 +259,29 @@ def test_debounced_calls_run_once_across_an_upgrade(
     assert "Traceback" not in old.output + new.output
 
 
-def test_learned_limits_and_isolation_survive_an_upgrade_and_a_rollback(open_scene: OpenScene) -> None:
+def test_what_the_old_worker_has_learned_moves_no_task_and_sets_no_limit(open_scene: OpenScene) -> None:
     scene = open_scene("redis", app="shop:app", results="redis")
 
-    def limit_of(version: str, host: str) -> int | None:
-        return scene.client.control.inspect(node(version), 20.0).services()[host]["limit"]
-
     with Service(capacity=3 * cpu_count()).running() as host:
-        old = start(scene, "old", "celery")
+        old = start(scene, "old", "celery", release="0.11.0")
         for task_id in scene.send("shop.notify", host, count=50 * cpu_count()):
             scene.outcome(task_id)
         assert scene.run("shop.compute") == old.pid
         wait_until(lambda: scene.run("shop.compute") != old.pid, 60.0, "the move to a child")
         assert old.stop() == 0
-        [saved] = scene.folder.rglob("services-*.json")
-        learned = json.loads(saved.read_text())[host]["ceiling"]
+        assert list(scene.folder.rglob("services-*.json"))
 
-        for version in ("new", "old"):
-            worker = start(scene, version, "celery", begins_green=False)
-            assert scene.run("shop.compute") != worker.pid
-            assert scene.run("shop.notify", host) == worker.pid  # it has run green before the upgrade
-            assert limit_of(version, host) == learned
-            assert worker.stop() == 0
-            assert "Traceback" not in worker.output
+        for begins_green in True, False:
+            new = start(scene, "new", "celery", begins_green, worker={"concurrency": "auto"})
+            assert (scene.run("shop.compute") == new.pid) == begins_green
+            assert (scene.run("shop.notify", host) == new.pid) == begins_green
+            assert scene.client.control.inspect(node("new"), 20.0).services()[host]["limit"] is None
+            assert new.stop() == 0
+            assert "Traceback" not in new.output
+
+        old = start(scene, "old", "celery", begins_green=False, release="0.11.0")
+        assert scene.run("shop.notify", host) == old.pid  # a rollback finds what it had stored
+        assert "Traceback" not in old.output
 
 
 @pytest.mark.parametrize("broker", BROKERS)

@@ -53,6 +53,11 @@ def render():
 
 
 @app.task
+def stalls():
+    work(2.5)
+
+
+@app.task
 def mostly_waits():
     time.sleep(3)
     work(0.06)

@@ -1,24 +1,17 @@
-"""A Celery project with a task for each reason for which the worker holds back a backlog."""
+"""A Celery project with tasks that wait, compute, share state or send mail. REPORT_AFTER hastens the warning."""
 
 import os
 import smtplib
-from urllib.parse import urlsplit
+import time
 from urllib.request import ProxyHandler, build_opener
 
 import redis
 from celery import Celery
 
+from greenworker.control import holds
+
 app = Celery("shop", broker=os.environ["BROKER"])
-
-if "DATABASE" in os.environ:
-    import django
-    from django.conf import settings
-    from django.db import connection, transaction
-
-    url = urlsplit(os.environ["DATABASE"])
-    server = {"HOST": url.hostname, "PORT": url.port, "USER": url.username, "NAME": url.path[1:]}
-    settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **server}})
-    django.setup()
+holds.REPORT_AFTER = float(os.environ.get("REPORT_AFTER", holds.REPORT_AFTER))
 
 
 class Api:
@@ -32,13 +25,14 @@ def call(host):
 @app.task
 def ask(host, number):
     call(host)
+    return os.getpid()
 
 
 @app.task
 def charge(host, number):
     Api.customer = number
     call(host)
-    return Api.customer
+    return os.getpid(), Api.customer
 
 
 @app.task(name="Send Email [eu]*")
@@ -53,13 +47,6 @@ def send_digest(host, number):
 
 
 @app.task
-def sync(host, number):
-    store = redis.Redis.from_url(os.environ["BROKER"])
-    with store, store.lock("sync", timeout=60, blocking_timeout=60, sleep=0.01):
-        call(host)
-
-
-@app.task
 def count_and_mail(host, number):
     store = redis.Redis.from_url(os.environ["BROKER"])
     with store, store.lock("counter", timeout=60, blocking_timeout=60, sleep=0.01):
@@ -68,20 +55,7 @@ def count_and_mail(host, number):
 
 
 @app.task
-def export(host, number):
-    rows = b"x" * (20 << 20)
-    call(host)
-    return len(rows)
-
-
-@app.task
-def book(host, number):
-    with transaction.atomic():
-        connection.cursor().execute("SELECT 1")
-        call(host)
-
-
-@app.task
 def compute(host, number):
-    while True:
+    until = time.thread_time() + 0.3
+    while time.thread_time() < until:
         pass

@@ -53,7 +53,7 @@ def notify(host):
 
 @app.task(name="shop.compute")
 def compute():
-    """Block for long enough to be moved to child processes, and return the process id."""
+    """Block for long enough that 0.11.0 moves it to child processes, and return the process id."""
     until = time.process_time() + 0.5
     while time.process_time() < until:
         pass
