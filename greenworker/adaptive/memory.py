@@ -11,7 +11,6 @@ import math
 TARGET = 0.9  # of the budget; the rest is for tasks that are larger than the recent ones
 MIN_ROOM = 0.05  # of the budget, for tasks, even if the idle worker takes it all
 CAUTIOUS_FACTOR = 1.25  # while tasks may be reusing freed memory, which hides their size
-ASSUMED_TASK_BYTES = 32 << 20
 FIRST_REVIEW_DELAY = 15.0  # seconds at the budget, after which memory that no task releases is written off
 REVIEW_BACKOFF = 4  # each write-off makes room, so a leak must not get many
 

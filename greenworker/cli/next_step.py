@@ -13,6 +13,7 @@ import shlex
 import textwrap
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -68,31 +69,50 @@ def propose(found: Deployment, tasks: Sequence[TaskSummary], findings: Sequence[
             chosen.append(each)
     turned_green = {each.section for each in chosen if each.values.get("isolation") == GREEN and not each.doubt}
     green = [task for task in tasks if not task.facts.in_children or section_for("task", task.name) in turned_green]
-    return [*_for_worker(found, green), *sorted(chosen, key=lambda each: each.section)]
+    for_workers: list[Proposal] = []
+    for name in sorted({setup.name for setup in setups(found)}):
+        nodes = {key: node for key, node in found.facts.items() if node.setup and node.setup.name == name}
+        own = replace(found, facts=nodes)
+        for_workers += _for_worker(own, [task for task in green if _setups_running(own, task.name)])
+    return [*for_workers, *sorted(chosen, key=lambda each: each.section)]
+
+
+def _worker_section(setup: Setup) -> str:
+    return f"worker {setup.name}" if setup.name else "worker"
+
+
+def _setups_running(found: Deployment, task: str) -> list[Setup]:
+    """Return how the workers were started on which a task has run."""
+    nodes = [node for node in found.facts.values() if task in node.tasks and node.tasks[task].runs]
+    return [node.setup for node in nodes if node.setup is not None]
 
 
 def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Proposal]:
-    """Propose the concurrency, the children and the processes for green ``tasks``, or say why they stay as they are."""
+    """Propose the concurrency, the children and the processes for green ``tasks``, or say why they stay as they are.
+
+    ``found`` has the nodes of one section [worker NAME], or those without one.
+    """
     workers = setups(found)
     setup = workers[0]
-    if setup.name or len({(each.baseline, each.may_grow, each.processes) for each in workers}) > 1:
-        yield Proposal("worker", {}, WORKERS_DIFFER)
+    section = _worker_section(setup)
+    if len({(each.baseline, each.may_grow, each.processes) for each in workers}) > 1:
+        yield Proposal(section, {}, WORKERS_DIFFER)
         return
     if found.lacks_cpu:
-        yield Proposal("worker", {}, "The concurrency stays as it is, because a worker lacks CPU time")
+        yield Proposal(section, {}, "The concurrency stays as it is, because a worker lacks CPU time")
         return
     waiting = [(task.costs.seconds, task.per_core) for task in tasks if task.costs and task.per_core]
     if not (waiting and setup.may_grow):
         seen = NO_CANDIDATE if setup.may_grow else "the worker's pool, -c 1 or max_tasks_per_child = 1 asks for that"
-        yield Proposal("worker", {}, f"The concurrency stays as it is, because {seen}")
+        yield Proposal(section, {}, f"The concurrency stays as it is, because {seen}")
         return
     baseline = setup.baseline * (setup.processes or 1)
     if setup.is_fixed:
-        yield _free_concurrency(setup, baseline)
+        yield _free_concurrency(section, setup, baseline)
     has_children_by_default = any(task.in_children and not task.has_own_isolation for _, task in found.task_facts())
     if has_children_by_default and setup.is_fixed and setup.children is None:
         seen = f"The other tasks stay in child processes, and still run at most {baseline} at once"
-        yield Proposal("worker", {"children": baseline}, seen)
+        yield Proposal(section, {"children": baseline}, seen)
     # A task of which ``per_core`` runs fill a core computes for 1 / per_core of its time. From that follows how many
     # runs of the present mix of tasks fill a core, and so how many processes WANTED_GAIN times the baseline needs.
     cpu_seconds = sum(seconds / per_core for seconds, per_core in waiting)
@@ -100,13 +120,15 @@ def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Pro
     processes = min(setup.cores, baseline, math.ceil(WANTED_GAIN * baseline / per_core))
     if processes > 1 and setup.processes in (None, 1):
         seen = f"About {per_core:.0f} of the waiting tasks at once fill a core, and the worker has {setup.cores} cores"
-        yield Proposal("worker", {"processes": processes}, seen)
+        if not setup.is_prefork:
+            seen += ". With this line, you vouch that no task counts on sharing a global or a lock with all other runs"
+        yield Proposal(section, {"processes": processes}, seen)
 
 
-def _free_concurrency(setup: Setup, baseline: int) -> Proposal:
+def _free_concurrency(section: str, setup: Setup, baseline: int) -> Proposal:
     """Propose to turn a fixed concurrency into the minimum of ``concurrency = auto``, unless it is an upper limit."""
     if setup.is_upper_limit:
-        return Proposal("worker", {}, "The concurrency stays as it is, because it is what your service takes")
+        return Proposal(section, {}, "The concurrency stays as it is, because it is what your service takes")
     seen = (
         f"The worker runs up to {baseline} tasks at once. It keeps that, and runs more green tasks while they go well, "
         "up to 1,000. With these lines, you vouch that your services can take that. The worker backs off when one "
@@ -115,7 +137,7 @@ def _free_concurrency(setup: Setup, baseline: int) -> Proposal:
     if not setup.is_prefork:
         seen += ". Green tasks are not examined, so check first that they keep no run's data in a global"
     values = {"concurrency": "auto", "min_concurrency": baseline}
-    return Proposal("worker", {**values, "autoscale": ""} if setup.has_autoscale else values, seen)
+    return Proposal(section, {**values, "autoscale": ""} if setup.has_autoscale else values, seen)
 
 
 def _for_tasks(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Proposal]:
@@ -125,9 +147,9 @@ def _for_tasks(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Prop
             "processes too. The doctor's report says what to change in the code"
         )
         yield Proposal(section_for("task", name), {"isolation": PROCESS}, seen)
-    workers = setups(found)
     for task in tasks:
         losses = task.losses
+        workers = _setups_running(found, task.name)
         is_candidate = task.facts.in_children and task.facts.is_examined and task.suits == GREEN and task.per_core
         if is_candidate and all(setup.may_grow for setup in workers):
             yield _to_green(task, workers)
@@ -187,9 +209,11 @@ def _present_values(proposal: Proposal, found: Deployment) -> tuple[dict[str, st
     """Return the keys and values of the section that now applies to a proposal's tasks, and a doubt or "".
 
     Only one section applies to a task, so the proposed one would hide it. With a doubt, the values are empty. A
-    proposal for [worker] matches no task, so it gets neither values nor a doubt.
+    proposal for a worker gets neither values nor a doubt.
     """
     kind, _, pattern = proposal.section.partition(" ")
+    if kind == "worker":
+        return {}, ""
     count = proposal.values.get("max_running")
     present = None
     for node, setup in zip(found.facts.values(), setups(found), strict=True):
@@ -219,7 +243,8 @@ def _section_values(setup: Setup, header: str) -> dict[str, str]:
 
 def command_line(setup: Setup, proposals: Sequence[Proposal], path: str) -> str:
     """Return a worker's command with the file, and without the flags and variables that would override it."""
-    rows = [ROW_BY_NAME["worker", key] for each in proposals if each.section == "worker" for key in each.values]
+    section = _worker_section(setup)
+    rows = [ROW_BY_NAME["worker", key] for each in proposals if each.section == section for key in each.values]
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     for row in rows:
         parser.add_argument(*row.flags)

@@ -19,7 +19,7 @@ from greenworker.control.checkup import deployment_flags
 from greenworker.control.node import IsolationView, Node
 from greenworker.diagnosis.costs import runs_at_once, summarize_costs
 from greenworker.diagnosis.facts import TaskFacts
-from greenworker.diagnosis.holds import DOCTOR, IN_CHILDREN, ONE_AT_A_TIME, SLOTS, describe_hold
+from greenworker.diagnosis.holds import CHILD_COUNT, DOCTOR, IN_CHILDREN, ONE_AT_A_TIME, SLOTS, describe_hold
 from greenworker.diagnosis.vitals import Hold
 from greenworker.scheduling import waits
 from greenworker.scheduling.stats import TaskStats
@@ -150,7 +150,8 @@ class Holds:
         is_unfit = facts.shares or facts.obstacles or facts.watched_runs is None
         if facts.is_in_children_by_default and may_run_green(settings) and not is_unfit:
             return IN_CHILDREN
-        has_default_number = has_default_concurrency(settings) and settings.worker.pool != "solo"
-        if facts.in_children and settings.worker.children is not None:
+        if settings.worker.pool == "solo":
             return None
-        return SLOTS if has_default_number else None
+        if facts.in_children and self._isolation.has_default_children:
+            return CHILD_COUNT
+        return SLOTS if has_default_concurrency(settings) and not facts.in_children else None

@@ -104,6 +104,7 @@ class IsolationView(Protocol):
     """Where tasks run (see worker/isolation)."""
 
     modes: Modes
+    has_default_children: bool  # no setting has chosen their number
 
     def children(self) -> Children: ...
 

@@ -224,7 +224,7 @@ class Comparison:
         if not hazard.path and self._is_library(root):
             hazard = hazard._replace(module=root)
         elif not hazard.path and (function := self._snapshot.function_with_default(first.route)):
-            # No statement names a default argument's value. Without a function, any new code would end the bar.
+            # No statement names a default argument's value, so point to the function that has it.
             line = locate_definition(function)
             if ACCEPTING_COMMENT.search(linecache.getline(line.path, line.line)):
                 return None

@@ -31,6 +31,7 @@ from greenworker.pool.base import Pool
 from greenworker.scheduling.stats import Statistics
 from greenworker.scheduling.waits import CHILD, SLOT
 from greenworker.settings.baseline import Baseline, has_default_concurrency, has_fixed_concurrency, has_one_slot
+from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import GREEN, PROCESS
 from greenworker.sharing.hazards import Hazard, is_cleared
@@ -71,6 +72,7 @@ class Isolation:
         self.own_index = baseline.processes if children_come_first else 0
         is_for_green = self._is_default_green and modes.has_green_tasks
         self._plan = plan_children(settings, cores=cpu_count(), is_default_green=is_for_green)
+        self.has_default_children = self._plan.is_default
         self.settings = self._with_slots_for_children(settings)
         self._gate: ChildGate | None = None
         self._shared_state: SharedState | None = None  # ``make_gate`` sets this and the next
@@ -82,6 +84,12 @@ class Isolation:
             return settings
         if not self.modes.has_green_tasks:
             slots = self._plan.most
+            if isinstance(settings.worker.concurrency, AutoSlots):
+                logger.warning(
+                    "concurrency = auto only lets more green tasks run at once, and no task is green, so %d run at "
+                    "once in child processes. greenworker doctor says which tasks could run green",
+                    slots,
+                )
         elif self.modes.has_children and not self._is_default_green:
             slots = max(settings.worker.concurrency, self._plan.most)
         else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from dataclasses import replace
 
 from greenworker.app.app import App
 from greenworker.app.loader import add_cwd_to_path
@@ -10,6 +11,7 @@ from greenworker.catalog import guard
 from greenworker.cli.celery_flags import add_celery_flags
 from greenworker.cli.django_project import uses_django_tasks
 from greenworker.cli.output import print_stderr, warn
+from greenworker.cli.pool_choice import NATIVE_POOL
 from greenworker.cli.project import (
     default_queue_warnings,
     find_app_name,
@@ -60,6 +62,8 @@ def run(namespace: argparse.Namespace) -> int:
         app = import_project(settings_from(namespace), namespace) if namespace.imports else None
         settings = project_settings("check-config", namespace) if app is None else app.settings
         _check_steps(settings, app)
+        if app is not None:
+            settings = _check_isolation(app)
     except SettingsError as error:
         print_stderr(f"{error}\n{_count(len(error.problems))}")
         return EXIT_CONFIG
@@ -88,6 +92,19 @@ def _check_steps(settings: Settings, app: App | None) -> None:
 
         add_cwd_to_path()
         check_steps(settings, app, {} if app is None else project_steps(app))
+
+
+def _check_isolation(app: App) -> Settings:
+    """Return the settings with the pool that the worker would choose. Raise SettingsError if it would not start."""
+    from greenworker.isolation.modes import Modes  # imported lazily, like the next: only an import needs them
+    from greenworker.isolation.saved_bars import check_saved_bars
+
+    settings = app.settings
+    modes = Modes(app)
+    check_saved_bars(settings, modes)
+    if modes.has_green_tasks or not settings.origin("worker", "pool").is_default:
+        return settings
+    return replace(settings, worker=replace(settings.worker, pool=NATIVE_POOL))
 
 
 def _count(problems: int) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from greenworker.base.records import record
-from greenworker.settings.baseline import has_fixed_concurrency
+from greenworker.settings.baseline import has_default_concurrency, has_fixed_concurrency
 from greenworker.settings.model import Settings
 
 
@@ -14,6 +14,7 @@ class ChildPlan:
     most: int
     assured: int  # any more start only if they fit into the memory budget: see ``allowance``
     follows_slots: bool = False  # each slot has a child, so autoscaling and pool_grow change ``most``
+    is_default: bool = False  # no setting has chosen ``most``
 
 
 def plan_children(settings: Settings, *, cores: int, is_default_green: bool) -> ChildPlan:
@@ -24,10 +25,11 @@ def plan_children(settings: Settings, *, cores: int, is_default_green: bool) -> 
         return ChildPlan(children, assured=children)
     own_cores = _share(cores, settings)
     if is_default_green:
-        return ChildPlan(own_cores, assured=own_cores)
+        return ChildPlan(own_cores, assured=own_cores, is_default=True)
     follows_slots = has_fixed_concurrency(settings)
     most = worker.slots.maximum if follows_slots else worker.min_concurrency or own_cores
-    return ChildPlan(most, assured=min(own_cores, most), follows_slots=follows_slots)
+    is_default = has_default_concurrency(settings) or not (follows_slots or worker.min_concurrency)
+    return ChildPlan(most, assured=min(own_cores, most), follows_slots=follows_slots, is_default=is_default)
 
 
 def _share(total: int, settings: Settings) -> int:
