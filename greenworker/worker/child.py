@@ -50,7 +50,7 @@ from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.forking import close_django_connections, flush_libraries
 from greenworker.integrations.registry import registry
 from greenworker.integrations.sqlalchemy.refusals import refusal_guard
-from greenworker.integrations.sqlalchemy.sessions import SessionUsers
+from greenworker.integrations.sqlalchemy.sessions import SessionUsers, track_users
 from greenworker.isolation.advice.obstacles import find_obstacles
 from greenworker.isolation.children.channel import (
     INTERRUPT_SIGNAL,
@@ -279,6 +279,8 @@ class ChildWorker:
     def _examiner(self) -> Examiner:
         examiner = Examiner(self._isolation.project, self._app.settings.worker.shared_places, self._pause)
         SessionUsers.on_reuse = examiner.check_session
+        if "scoped_session" not in registry.states:  # that integration tracks them, but only in a patched worker
+            call_when_imported("sqlalchemy.orm", lambda: track_users(sys.modules["sqlalchemy.orm"].Session))
         return examiner
 
     @contextmanager
