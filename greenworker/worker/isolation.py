@@ -331,7 +331,8 @@ class Isolation:
         runs = profile.runs
         return replace(
             facts,
-            watched_runs=profile.examination.passed if self.can_examine else None,
+            # With the watch off this stays 0, so the doctor does not say that green threads suit the task.
+            watched_runs=None if self.settings.celery_pool is None else profile.examination.passed,
             is_examined=profile.examination.is_complete,
             obstacles=obstacles,
             typical_run=[runs.cpu, runs.waited] if runs.cpu else None,
