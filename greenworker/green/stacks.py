@@ -104,8 +104,6 @@ def blocking_hint(location: str) -> str:
     """Return a sentence of advice if ``location`` is a well-known cause of blocking, otherwise an empty string."""
     if "(create_default_context)" in location:
         return ". It creates a TLS context per request: share one HTTP client between tasks"
-    if "(_on_collection)" in location:  # the block timer's callback is the first Python code after a collection
-        return ". This was Python's garbage collector, and not the task's own code"
     return ""
 
 
