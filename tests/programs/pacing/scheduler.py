@@ -186,19 +186,6 @@ def a_loop_that_is_never_idle_starves_nobody():
     bench.finish()
 
 
-def a_name_that_keeps_the_loop_busy_gets_few_more_starts():
-    bench, done = Bench(), []
-    first = bench.submit("long", 50, lambda run: _spin_until(done))[0]
-    bench.submit("a", 200)
-    for _ in range(50):
-        bench.statistics.on_cpu_sample(first.run, pacer.CHECK_INTERVAL)
-        bench.advance(pacer.CHECK_INTERVAL)
-    wait_until(lambda: bench.gate.inside == 200)
-    assert len(bench.started) == 200 + pacer.MIN_RUNNING + 1  # the last after two seconds
-    done.append(True)
-    bench.finish()
-
-
 def coroutines_do_not_pile_up_on_the_shared_loop():
     bench, done = Bench(), []
 

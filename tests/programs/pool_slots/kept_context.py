@@ -17,7 +17,7 @@ class Client:
         self.name = name
 
 
-baseline = Baseline(concurrency=3, is_given=True, is_prefork_sized=False, pool="prefork", tasks_at_once=2, messages=8)
+baseline = Baseline(concurrency=3, is_prefork_sized=False, pool="prefork", tasks_at_once=2, messages=8)
 pool = make_pool(POOL, get_backend(POOL), 20, keeps_context=KeepingLimits(baseline), wake=lambda: None)
 pool.start()
 local = threading.local()

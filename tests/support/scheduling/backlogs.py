@@ -30,7 +30,6 @@ class Backlog:
         self.memory = self.peak_memory = 100 * MB
         self.bodies = bodies
         self.waiting = set(bodies)
-        self.children = 0  # if there are any, all runs start in them
         self.lines = []
         self.ended = []  # when, the name, and whether it has done its job
         self._events = []
@@ -101,8 +100,6 @@ class Worker:
 
     def _may_start(self, task):
         now = self.backlog.now
-        if 0 < self.backlog.children <= task.running:
-            return False
         paused = task.paused_service(now)
         if paused is not None:
             return paused.quota.is_sample_due(self._started_at[task], now)
@@ -129,7 +126,6 @@ class Run:
         self.started_at = worker.backlog.now
         self.verdict = Verdict.SUCCESS
         self.worker = worker
-        self.in_child = worker.backlog.children > 0
         self._running_at_start = task.running
         self._number = worker.policy.on_started(task, self.started_at)
         self._observed = None
@@ -152,7 +148,7 @@ class Run:
         if self.task.limit.is_capped_by_memory:
             policy.on_memory_measured(self.backlog.memory, now, self.task)
         ending = self.task, self._observed, self.verdict, self.started_at, now
-        policy.on_ended(*ending, running_at_start=self._running_at_start, number=self._number, in_child=self.in_child)
+        policy.on_ended(*ending, running_at_start=self._running_at_start, number=self._number)
         self.task.running -= 1
         self.backlog.ended.append((now, self.task.name, is_done))
         self.worker.runs.remove(self)

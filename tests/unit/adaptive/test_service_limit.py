@@ -6,6 +6,7 @@ from statistics import mean
 
 import pytest
 
+from greenworker.adaptive.ceiling import PROBE_DELAYS
 from greenworker.adaptive.policy import MAX_FAILING, MAX_LISTED, MAX_LISTED_FAILING, MAX_SERVICES, Verdict
 from greenworker.adaptive.quotas import MAX_REFUSED_ACCOUNTS, Accounts
 from greenworker.adaptive.services import Service
@@ -319,18 +320,6 @@ def test_a_lock_for_each_order_or_a_brief_one_limits_nothing():
         assert Backlog(task=body).run(15).running > 100
 
 
-def test_a_restarted_worker_begins_with_what_was_learned():
-    def start():
-        mail = Server("mail:25", capacity=FLOOR + 1)
-        return Backlog(task=Server(capacity=20).call, a=sends_mail(mail), b=sends_mail(mail))
-
-    first = start().run(10)
-    second = start()
-    second.policy.restore({host: {**row, "saved_at": 0} for host, row in first.policy.learned().items()})
-    assert first.lost() > 0
-    assert second.run(25).lost() == 0
-
-
 def test_a_crawlers_hosts_are_bounded():
     backlog = Backlog(task=lambda run: Server(f"{run.dice.random()}:443").call(run)).run(10)
     assert len(backlog.policy.services(backlog.now)) == MAX_LISTED
@@ -339,13 +328,12 @@ def test_a_crawlers_hosts_are_bounded():
 
 def test_a_brief_overload_does_not_inherit_the_long_probe_delay_of_a_ceiling():
     server = Server(capacity=20)
-    backlog = Backlog(task=server.call)
-    backlog.policy.restore({server.host: {"ceiling": 16, "confirmations": 9, "mail_senders": [], "saved_at": 0}})
-    backlog.run(5)
+    backlog = Backlog(task=server.call).run(300)
+    assert PROBE_DELAYS[backlog.policy._services[server.host].ceiling.confirmations] >= 600
     server.capacity = 4
     backlog.run(2)
     server.capacity = 20
-    assert backlog.run(50).rate(since=50) > 70
+    assert backlog.run(50).rate(since=345) > 70
 
 
 def test_server_errors_earn_no_concurrency():

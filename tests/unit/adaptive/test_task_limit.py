@@ -4,7 +4,6 @@ import math
 from statistics import mean
 
 import pytest
-from greenworker.protocol.proofs import Proof
 
 from greenworker.adaptive.policy import Verdict
 from greenworker.base.observations import Swallowed
@@ -212,62 +211,6 @@ def test_memory_that_python_keeps_does_not_throttle_for_ever():
     backlog.memory = 900 * MB
     assert backlog.run(10).running < 40
     assert backlog.run(40).rate(since=48) > 0.9 * FULL_RATE
-
-
-@pytest.mark.parametrize("body", [holds(30), holds(30, after=1)], ids=["at once", "late"])
-def test_a_proven_concurrency_obeys_the_budget_when_a_deploy_has_made_tasks_larger(body):
-    proof = Backlog(task=waits(2)).run(20).policy.proofs()["task"]
-    backlog = Backlog(budget=700 * MB, task=body)
-    backlog.policy.on_memory_measured(backlog.memory, 0.0)
-    backlog.policy.restore_proof("task", proof)
-    assert FLOOR < backlog.run(0.5).running < proof.concurrency
-    assert backlog.run(60).peak_memory < 770 * MB
-
-
-def after_a_deploy(body, children, *, age=0.0, **options):
-    """Return a worker that has a proof of 100 runs of 2 s at once, and starts its runs in children."""
-    backlog = Backlog(task=body, **options)
-    backlog.children = children
-    backlog.policy.on_memory_measured(backlog.memory, 0.0)
-    backlog.policy.restore_proof("task", Proof(100, -age, -age, 2.0))
-    return backlog
-
-
-def proven(backlog):
-    return backlog.policy.proofs()["task"].concurrency
-
-
-def test_a_name_that_goes_green_begins_with_its_restored_proof():
-    backlog = after_a_deploy(waits(lambda run: 4 if run.in_child else 2), children=2, age=3_600)
-    assert proven(backlog.run(181)) == 100
-    backlog.children = 0
-    assert backlog.run(1).running >= 100
-
-
-@pytest.mark.parametrize("seconds", [2, 4], ids=["as fast", "slower"])
-def test_children_that_fill_the_budget_leave_a_restored_proof(seconds):
-    def body(run):
-        size = 250 * MB * run.in_child
-        run.backlog.memory += size
-        yield seconds
-        run.backlog.memory -= size
-        return True
-
-    backlog = after_a_deploy(body, children=2, budget=700 * MB)
-    assert proven(backlog.run(180)) == 100
-
-
-@pytest.mark.parametrize("kind", ["call", "call_unobserved"])
-def test_refusals_and_failures_in_children_lower_a_restored_proof(kind):
-    backlog = after_a_deploy(getattr(Server(seconds=2, capacity=5), kind), children=8)
-    assert proven(backlog.run(60)) <= 5
-
-
-@pytest.mark.parametrize("children", [0, 200])
-def test_slow_runs_at_the_proven_concurrency_lower_a_restored_proof(children):
-    server = Server(seconds=2, threads=20)
-    server.timeout = 60
-    assert proven(after_a_deploy(server.call, children).run(300)) < 100
 
 
 def test_names_that_have_each_filled_the_budget_alone_share_it_after_a_lull():

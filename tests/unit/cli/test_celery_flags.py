@@ -13,10 +13,10 @@ import pytest
 from greenworker.cli.celery_flags import ignored_flags
 from greenworker.cli.commands import worker as worker_command
 from greenworker.cli.main import parse
+from greenworker.cli.pool_choice import choose_pool
 from greenworker.errors import SettingsError
 from greenworker.settings import Settings, load_settings
 from greenworker.settings.command_line import settings_from
-from greenworker.settings.early import find_pool
 from greenworker.settings.kinds import SlotRange
 
 OTHER_MEANING = {"-C", "--config"}  # these name an INI file here, which predates Celery support
@@ -79,7 +79,7 @@ def test_ignored_flags_are_reported_as_typed() -> None:
     ignored = ignored_flags(given)
     assert list(ignored) == ["-O", "--without-mingle", "-S", "-P prefork"]
     assert "as with -O fair" in ignored["-O"]
-    assert "pass --isolation process" in ignored["-P prefork"]
+    assert "tasks run in child processes" in ignored["-P prefork"]
     assert "threads" not in ignored["-P prefork"]
     assert ignored_flags(parsed("-P", "solo")) == {}
 
@@ -106,8 +106,8 @@ def test_unsupported_pool_is_rejected_with_alternative(pool: str, instead: str, 
 @pytest.mark.parametrize("pool", ["prefork", "processes"])
 def test_prefork_pool_flag_is_ignored(pool: str) -> None:
     environ = {"HOME": "/home/someone", "GREENWORKER_WORKER_POOL": "threads"}
-    assert settings("-P", pool).worker.pool == find_pool(["-P", pool], {}) == "gevent"
-    assert settings_from(parsed("-P", pool), environ).worker.pool == find_pool(["-P", pool], environ) == "threads"
+    assert settings("-P", pool).worker.pool == choose_pool(["-P", pool], {}) == "gevent"
+    assert settings_from(parsed("-P", pool), environ).worker.pool == choose_pool(["-P", pool], environ) == "threads"
 
 
 @pytest.mark.parametrize("flag", ["-D", "--detach"])

@@ -1,10 +1,10 @@
 """The rare cases of what ``doctor`` concludes from bad runs, and of what ``--write`` proposes."""
 
+import configparser
 import re
 from dataclasses import replace
 
 import pytest
-from greenworker.isolation.placement.failures import REFUSAL, Symptom
 
 from greenworker.cli.next_step import Proposal, as_ini, command_line, propose
 from greenworker.control.checkup import mask_arguments
@@ -13,6 +13,7 @@ from greenworker.diagnosis.losses import check_locks, check_losses
 from greenworker.diagnosis.model import max_running
 from greenworker.diagnosis.tasks import summarize_tasks
 from greenworker.diagnosis.vitals import NodeVitals
+from greenworker.isolation.advice.symptoms import Symptom
 from greenworker.scheduling.tally import Bursts, RunTally
 from tests.support.diagnosis import summary, with_facts
 
@@ -26,41 +27,38 @@ SETUP = {
     **dict.fromkeys(("is_prefork", "is_fixed", "may_grow", "has_limit_store"), True),
 }
 GROW = {"concurrency": "auto", "min_concurrency": 8}
+EXAMINED = {
+    "isolation": "process",
+    "in_children": True,
+    "is_in_children_by_default": True,
+    "is_examined": True,
+    "sections": {"task": None},
+    "runs": 20,
+    "watched_runs": 5,
+    "runtime": 1.0,
+    "is_short": False,
+    "typical_run": [0.01, 0.99],
+    "computes": False,
+}
+
+
+def with_examined_task(task=(), setup=(), runs=20):
+    """Return a worker whose task ``a`` is busy, waits and has passed its examination, but for the differences given."""
+    costs = {"a": {"runs": runs, "seconds": runs, "cpu": runs / 100}}
+    return with_facts({"setup": SETUP | dict(setup), "tasks": {"a": EXAMINED | dict(task)}, "costs": costs})
+
+
+def written(found):
+    """Return the proposed file as text, and as the settings that a worker reads in it."""
+    text = as_ini(propose(found, summarize_tasks(found), []), found)
+    parser = configparser.ConfigParser()
+    parser.read_string(text)
+    return text.replace("\n# ", " "), {name: dict(parser[name]) for name in parser.sections()}
 
 
 def losses_of(task):
     found = with_facts({"setup": SETUP, "tasks": {"a": task}})
     return [*check_losses(found), *check_locks(found)]
-
-
-@pytest.mark.parametrize(
-    ("green", "children", "expected"),
-    [
-        ((10, 20), (0, 20), ["10 of 20 runs in green threads and 0 of 20 runs in children"]),
-        ((0, 20), (10, 20), ["10 of 20 runs in children and 0 of 20 runs in green threads"]),
-        ((10, 20), (8, 20), ["18 of 40 runs since the start"]),
-        ((50, 1000), (0, 5), ["50 of 1,005 runs since the start"]),
-        ((3, 1000), (0, 5), []),
-    ],
-)
-def test_a_place_is_blamed_only_with_enough_runs_in_the_other(green, children, expected):
-    tally = RunTally()
-    for in_child, (bad, runs) in (False, green), (True, children):
-        tally.runs[in_child][False] = runs
-        for _ in range(bad):
-            tally.add_bad(Symptom("OSError"), in_child=in_child, is_above=False)
-    found = losses_of({"tally": tally.describe()})
-    assert [each.text.partition("an error in ")[2].removesuffix(" (OSError)") for each in found] == expected
-
-
-def test_refusals_are_not_blamed_on_a_place():
-    tally = RunTally()
-    tally.runs = [[20, 0], [20, 0]]
-    for _ in range(10):
-        tally.add_bad(REFUSAL, in_child=False, is_above=False)
-    task = {"tally": tally.describe(), "locks": [], "is_mostly_locked": False}
-    (found,) = losses_of(task)
-    assert "10 of 40 runs since the start" in found.text
 
 
 @pytest.mark.parametrize(
@@ -75,9 +73,9 @@ def test_refusals_are_not_blamed_on_a_place():
 )
 def test_the_limit_that_cures_a_loss(error, task, is_customers, limit):
     tally = RunTally()
-    tally.runs[False] = [100, 100]
+    tally.runs = [100, 100]
     for _ in range(10):
-        tally.add_bad(Symptom(error), in_child=False, is_above=True, is_customers=is_customers)
+        tally.add_bad(Symptom(error), is_above=True, is_customers=is_customers)
     tally.bursts.total = tally.bursts.above = 3
     task = {"tally": tally.describe(), "locks": [], "is_mostly_locked": False} | task
     (found,) = losses_of(task)
@@ -90,9 +88,9 @@ def test_the_limit_that_cures_a_loss(error, task, is_customers, limit):
 )
 def test_the_name_of_an_exception_never_writes_a_limit(error, advice):
     tally = RunTally()
-    tally.runs[False] = [2, 200]  # too few at the baseline to compare
+    tally.runs = [2, 200]  # too few at the baseline to compare
     for _ in range(10):
-        tally.add_bad(Symptom(error), in_child=False, is_above=True)
+        tally.add_bad(Symptom(error), is_above=True)
     (found,) = losses_of({"tally": tally.describe()})
     assert advice in found.fix
     assert not found.sections
@@ -127,37 +125,87 @@ def test_an_outage_is_one_burst(runs, bursts):
         ([{}], 3, {**GROW, "processes": 4}),
         ([{"processes": 1}], 3, {**GROW, "processes": 4}),  # as in an installed service
         ([{"baseline": 4, "processes": 2}], 3, GROW),
-        ([{"is_thread_safe": True}], 100, {}),
+        ([{"is_upper_limit": True}], 100, {}),
+        ([{"is_fixed": False}], 100, {}),
+        ([{"has_autoscale": True}], 100, {**GROW, "autoscale": ""}),
         ([{}], None, {}),
         ([{"may_grow": False}], 3, {}),
         ([{}, {"baseline": 2}], 3, {}),
-        ([{"name": "mail"}], 3, {}),
     ],
 )
 def test_the_worker_section(setups, per_core, expected):
     task = summary({"runs": 9}, {"runs": 9, "seconds": 9})
     task.per_core = per_core
-    proposals = propose(with_facts(*({"setup": SETUP | each} for each in setups)), [task], [])
+    proposals = propose(
+        with_facts(*({"setup": SETUP | each, "tasks": {"a": {"runs": 9}}} for each in setups)), [task], []
+    )
     assert {key: value for each in proposals for key, value in each.values.items()} == expected
 
 
+def test_a_named_worker_gets_the_concurrency_in_its_own_section():
+    _, settings = written(with_examined_task(setup={"name": "mail"}))
+    assert settings.keys() == {"worker mail", "task a"}
+    assert settings["worker mail"]["concurrency"] == "auto"
+
+
+def test_a_busy_task_that_waits_turns_green_with_its_concurrency_and_the_others_keep_their_children():
+    text, settings = written(with_examined_task())
+    assert settings == {
+        "worker": {"concurrency": "auto", "min_concurrency": "8", "children": "8"},
+        "task a": {"isolation": "green"},
+    }
+    assert "found in 5 examined runs. That is no proof. With this line, you vouch that its runs can overlap" in text
+    assert "leak" not in text
+
+
+def test_the_operators_children_stay_and_their_recycling_is_part_of_what_is_vouched_for():
+    text, settings = written(with_examined_task(setup={"children": 3, "recycles_children": True}))
+    assert "children" not in settings["worker"]
+    assert "It must not leak memory either" in text
+
+
 @pytest.mark.parametrize(
-    ("reported", "expected"),
+    "difference",
     [
-        ({"outlook": "examined"}, [{"isolation": "auto"}]),
-        ({"outlook": "examined", "has_own_isolation": True}, []),
-        ({"outlook": "may_gain"}, []),
-        ({"outlook": "computes"}, []),
-        ({}, []),  # up to 0.9.0
-        ({"isolation": "auto", "in_children": False, "cause": "examined"}, []),
+        {"task": {"is_examined": False}},
+        {"task": {"is_examined": False, "watched_runs": None}},
+        {"task": {"has_own_isolation": True}},
+        {"task": {"computes": True}},
+        {"task": {"computes": None}},
+        {"task": {"obstacles": ["it forks"]}},
+        {"task": {"shares": {"client.key": False}}},
+        {"setup": {"may_grow": False}},
+        {"runs": 9},
+    ],
+    ids=str,
+)
+def test_no_other_task_turns_green(difference):
+    _, settings = written(with_examined_task(**difference))
+    assert settings.get("task a") in (None, {"isolation": "process"})
+
+
+def test_green_is_only_a_comment_for_a_task_whose_runs_often_go_wrong():
+    text, settings = written(with_examined_task({"tally": {"runs": {"all": 20}, "bad": {"all": 5}}}))
+    assert not any(settings.values())
+    assert "NOT SET, because 25% of its runs have gone wrong" in text
+
+
+@pytest.mark.parametrize(
+    ("task", "expected"),
+    [
+        ({"shares": {"client.key": False}}, {"isolation": "process"}),
+        ({"shares": {"client.key": False}, "has_own_isolation": True}, None),
+        ({"shares": {"client.key": True}, "isolation": "green", "in_children": False}, {"isolation": "process"}),
+        ({"shares": {"rates": False}, "isolation": "green", "in_children": False}, None),
     ],
 )
-def test_only_an_examined_name_with_isolation_process_gets_a_section(reported, expected):
-    task = {"isolation": "process", "has_own_isolation": False, "in_children": True, "cause": "setting", "shares": {}}
-    task |= {"runs": 9, "watched_runs": 9, "runtime": 1.0, "is_short": False, "longest_block": 0.0, "per_core": None}
-    found = with_facts({"setup": SETUP, "tasks": {"a": task | reported}})
-    proposals = propose(found, summarize_tasks(found), [])
-    assert [each.values for each in proposals if each.section == "task a"] == expected
+def test_a_task_that_shares_state_gets_children_unless_it_may_refresh_that_for_others(task, expected):
+    assert written(with_examined_task(task))[1].get("task a") == expected
+
+
+def test_the_section_that_turns_a_task_green_repeats_the_one_that_it_hides():
+    found = with_examined_task({"sections": {"task": "*"}}, {"task_settings": {"task *.time_limit": "30s"}})
+    assert written(found)[1]["task a"] == {"isolation": "green", "time_limit": "30s"}
 
 
 @pytest.mark.parametrize(

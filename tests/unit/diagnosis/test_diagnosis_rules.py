@@ -135,7 +135,7 @@ def test_one_hanging_run_among_healthy_ones_is_a_warning():
 
 def test_a_worker_without_cpu_time_is_told_so_and_nothing_else_is_blamed():
     fields = {
-        "holds": [{"task": "a", "cause": "growth", "waiting": 8}],
+        "holds": [{"task": "a", "default": "slots", "running": 2, "backlog": 8, "per_core": 50}],
         "outages": {"api:443": {"tasks": ["a"], "calls": 30, "refusal": "timeout"}},
     }
     assert kinds(deployment(node({"a": hung()}, growing, **fields), depth=32_000)) == [

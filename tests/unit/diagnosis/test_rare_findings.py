@@ -13,7 +13,7 @@ from greenworker.diagnosis.wire import read
 from tests.support.diagnosis import summary, with_facts
 
 BREAKER = {"name": "pay", "key": "acme", "limit": 1, "waiting": 3, "error": ""}
-TASK = {"acks_late": True, "isolation": "auto", "in_children": False, "runs": 9, "longest_block": 0.0, "runtime": 1.0}
+TASK = {"acks_late": True, "isolation": "green", "in_children": False, "runs": 9, "longest_block": 0.0, "runtime": 1.0}
 NODE = {
     "file_limit": 1024,
     "slots": 4,
@@ -54,7 +54,6 @@ def test_schema(revision, expected):
 @pytest.mark.parametrize(
     ("facts", "expected"),
     [
-        ({"tasks": {"pay": {**TASK, "hangs_at": "pay.py:7"}}}, "A run of pay has hung in the worker, at pay.py:7"),
         ({"max_tasks_per_child": 1}, "unknown: With max_tasks_per_child = 1"),
         ({"unshared_databases": {"default": "SET"}}, "Each task keeps its connection to database 'default'"),
     ],
@@ -92,9 +91,10 @@ def test_a_task_in_children_is_not_blamed_for_the_event_loop():
     assert "which is busy mostly with crop" in crop.limited_by
 
 
-@pytest.mark.parametrize(("failed", "expected"), [(8, "auto"), (9, "unknown")])
+@pytest.mark.parametrize(("failed", "expected"), [(8, "green"), (9, "unknown")])
 def test_runs_that_have_all_failed_do_not_show_that_a_task_is_clean(failed, expected):
-    task = {**TASK, "isolation": "process", "outlook": "examined", "watched_runs": 9}
+    task = {**TASK, "isolation": "process", "in_children": True, "typical_run": [0.1, 0.9], "computes": False}
+    task |= {"is_examined": True, "watched_runs": 9}
     assert summary(task, {"runs": 9, "failed": failed}).suits == expected
 
 

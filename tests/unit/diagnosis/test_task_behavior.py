@@ -1,103 +1,83 @@
-"""``doctor`` says that a task blocks only if ``auto`` would move it."""
+"""How ``doctor`` says that a task behaves, and which isolation suits it."""
 
 import pytest
-from greenworker.isolation.placement.verdicts import UNDECIDED, Cause, Place, Verdict
 
-from greenworker.control.checkup import _green_outlook
+from greenworker.control.checkup import _blocks_heavily
 from greenworker.diagnosis.facts import TaskFacts
 from greenworker.diagnosis.tasks import summarize_tasks
 from greenworker.diagnosis.workers import check_isolation
 from tests.support.diagnosis import summary, with_facts
 
+GREEN = {"isolation": "green", "runs": 9, "longest_block": 0.0, "runtime": 1.0, "is_short": False}
+IN_CHILD = GREEN | {"isolation": "process", "in_children": True, "typical_run": [0.1, 0.9], "computes": False}
+EXAMINED = IN_CHILD | {"watched_runs": 5, "is_examined": True}
+
 
 @pytest.mark.parametrize(
-    ("isolation", "runs", "longest", "total", "behavior"),
+    ("runs", "longest", "total", "behavior"),
     [
-        ("green", 1, 0.5, 0.5, "rarely blocks"),
-        ("green", 1000, 0.2, 2.0, "rarely blocks"),
-        ("green", 2, 0.2, 0.4, "blocks"),
-        ("green", 1, 3.0, 3.0, "blocks"),
-        ("auto", 2, 0.2, 0.4, "rarely blocks"),
+        (1, 0.5, 0.5, "rarely blocks"),
+        (1000, 0.2, 2.0, "rarely blocks"),
+        (2, 0.2, 0.4, "blocks"),
+        (1, 3.0, 3.0, "blocks"),
     ],
 )
-def test_behavior(isolation: str, runs: int, longest: float, total: float, behavior: str) -> None:
-    task = {"isolation": isolation, "in_children": False, "runs": runs, "longest_block": longest, "blocked": total}
-    task |= {"is_async": False, "blocks_at": "shop.py:7", "has_long_block": longest == 3.0}
-    task["outlook"] = _green_outlook(TaskFacts(**task))
+def test_behavior(runs: int, longest: float, total: float, behavior: str) -> None:
+    task = GREEN | {"runs": runs, "longest_block": longest, "blocks_at": "shop.py:7", "has_long_block": longest == 3.0}
+    task["blocks_heavily"] = _blocks_heavily(TaskFacts(**task), total)
     assert summary(task).behavior == behavior
 
 
 @pytest.mark.parametrize(
-    ("isolation", "reported", "expected"),
+    ("task", "expected"),
     [
-        ("process", {"outlook": "computes", "is_short": False}, ("CPU-bound", "process")),
-        ("process", {"outlook": "new", "is_short": True}, ("too few runs", "unknown")),
-        ("process", {"outlook": "may_gain", "is_short": False}, ("mostly waits", "auto")),
-        ("process", {"outlook": "examined", "is_short": True}, ("short", "auto")),
-        ("process", {"outlook": None, "is_short": False}, ("not measured", "process")),
-        ("green", {"outlook": "may_gain", "is_short": True}, ("short", "green")),
-        ("auto", {"cause": "needs_process", "in_children": True}, ("cannot run green", "process")),
-        ("auto", {"cause": "from a later release", "in_children": True}, ("runs in children", "auto")),
-        # from workers up to 0.9.0
-        ("process", {"cpu_seconds": 0.9, "wait_seconds": 0.1}, ("not measured", "process")),
-        ("green", {"longest_block": 3.0, "blocked": 9.0}, ("not measured", "green")),
-        ("green", {}, ("has not blocked", "green")),
+        (EXAMINED, ("mostly waits", "green")),
+        (EXAMINED | {"is_short": True}, ("short", "green")),
+        (EXAMINED | {"computes": True}, ("CPU-bound", "process")),
+        (EXAMINED | {"computes": None}, ("too few runs", "unknown")),
+        (EXAMINED | {"typical_run": None}, ("not measured", "unknown")),
+        (EXAMINED | {"is_examined": False}, ("mostly waits", "unknown")),
+        (EXAMINED | {"shares": {"client.key": False}}, ("mostly waits", "process")),
+        (EXAMINED | {"obstacles": ["it forks"]}, ("mostly waits", "process")),
+        (GREEN, ("mostly waits", "green")),
+        (GREEN | {"is_short": True}, ("short", "green")),
+        (GREEN | {"is_short": None}, ("has not blocked", "green")),
+        (GREEN | {"longest_block": None}, ("not measured", "green")),
+        (GREEN | {"shares": {"client.key": True}}, ("mostly waits", "process")),
+        (GREEN | {"shares": {"rates": False}}, ("mostly waits", "unknown")),
+        (GREEN | {"tally": {"sign": "reentrant call inside"}}, ("fails when green", "process")),
     ],
 )
-def test_the_worker_judges_and_the_doctor_names_it(isolation, reported, expected):
-    task = {"isolation": isolation, "in_children": False, "runs": 9, "longest_block": 0.0, "runtime": 1.0}
-    profile = summary(task | reported)
+def test_the_worker_measures_and_the_doctor_names_it(task, expected):
+    profile = summary(task)
     assert (profile.behavior, profile.suits) == expected
 
 
 @pytest.mark.parametrize(
     ("in_worker", "child_runs", "expected"),
     [
-        ({}, 1, ("mostly waits", "auto")),
+        ({}, 1, ("mostly waits", "green")),
         ({}, 1000, ("CPU-bound", "process")),
-        ({"isolation": "green", "longest_block": 3.0, "outlook": "blocks"}, 1000, ("blocks", "green")),
-        ({"in_children": True}, 1000, ("runs in children", "auto")),
-        ({"in_children": True, "cause": "blocks"}, 1000, ("blocks", "auto")),
-        ({"in_children": True, "cause": "new"}, 1000, ("CPU-bound", "process")),
+        ({"longest_block": 3.0, "blocks_heavily": True}, 1000, ("blocks", "green")),
     ],
 )
 def test_most_runs_decide_unless_a_node_has_seen_harm(in_worker, child_runs, expected) -> None:
-    task = {"isolation": "auto", "in_children": False, "runs": 186, "longest_block": 0.0, "runtime": 0.1}
-    task["is_short"] = False
-    child = {**task, "isolation": "process", "in_children": True, "runs": child_runs, "outlook": "computes"}
-    (profile,) = summarize_tasks(with_facts({"tasks": {"a": task | in_worker}}, {"tasks": {"a": child}}))
+    green, child = GREEN | {"runs": 186} | in_worker, IN_CHILD | {"runs": child_runs, "computes": True}
+    (profile,) = summarize_tasks(with_facts({"tasks": {"a": green}}, {"tasks": {"a": child}}))
     assert (profile.behavior, profile.facts.isolation) == expected
 
 
-def facts_with(cause, names=1):
-    verdict = Verdict(cause)
-    task = {"isolation": "auto", "runs": 9, "longest_block": 0.0, "runtime": 0.1, "watched_runs": 5}
-    task |= {"in_children": verdict.place is not Place.GREEN, **verdict.describe()}
-    return {"tasks": {f"task{number}": task for number in range(names)}}
+@pytest.mark.parametrize("finding", [{"obstacles": ["it forks"]}, {"shares": {"client.key": True}}])
+def test_what_a_node_with_few_runs_has_found_counts(finding):
+    nodes = {"tasks": {"a": EXAMINED | {"runs": 1000}}}, {"tasks": {"a": IN_CHILD | finding}}
+    (profile,) = summarize_tasks(with_facts(*nodes))
+    assert profile.suits == "process"
 
 
-def test_the_cause_gives_the_behavior_and_green_is_never_advised_for_auto():
-    profiles = {cause: summarize_tasks(with_facts(facts_with(cause)))[0] for cause in Cause}
-    assert {cause for cause in Cause if profiles[cause].behavior == "blocks"} == {Cause.BLOCKS, Cause.WAITS_IN_C}
-    assert profiles[Cause.LEAKS].behavior == "keeps memory"
-    assert {each.suits for each in profiles.values()} == {"auto", "process"}
-
-
-@pytest.mark.parametrize("cause", [*sorted(UNDECIDED), Cause.REFRESHED_GLOBAL])
-def test_a_hundred_names_in_children_make_at_most_one_line(cause):
-    levels = [each.level for each in check_isolation(with_facts(facts_with(cause, 100)))]
-    assert levels == ([] if cause in UNDECIDED else ["ok"])
-
-
-def test_the_move_of_an_older_worker_is_reported_in_its_words():
-    task = {"isolation": "auto", "in_children": True, "reason": "it forks", "runs": 9, "longest_block": 0.0}
-    (finding,) = check_isolation(with_facts({"tasks": {"a": task}}))
-    assert (finding.level, finding.text) == ("ok", "a runs in child processes: it forks")
-
-
-def test_a_name_that_two_workers_have_moved_for_different_causes_makes_one_line():
-    (finding,) = check_isolation(with_facts(facts_with(Cause.FORK), facts_with(Cause.LEAKS)))
-    assert finding.text.startswith("task0 runs in child processes")
+def test_an_obstacle_that_two_workers_have_found_makes_one_line():
+    node = {"tasks": {"a": EXAMINED | {"obstacles": ["it forks"]}, "b": EXAMINED}}
+    (finding,) = check_isolation(with_facts(node, node))
+    assert (finding.level, finding.text) == ("ok", "a should stay in child processes: it forks")
 
 
 @pytest.mark.parametrize(
@@ -109,6 +89,6 @@ def test_a_name_that_two_workers_have_moved_for_different_causes_makes_one_line(
     ],
 )
 def test_the_table_agrees_with_the_gain_that_the_report_begins_with(reported, seconds, expected):
-    task = {"isolation": "auto", "runs": 100, "longest_block": 0.0, "runtime": seconds / 100, "is_short": False}
+    task = {"isolation": "green", "runs": 100, "longest_block": 0.0, "runtime": seconds / 100, "is_short": False}
     found = summary(task | reported, {"runs": 100, "seconds": seconds, "cpu": seconds / 30})
     assert (found.behavior, found.per_core) == expected

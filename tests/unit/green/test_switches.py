@@ -24,8 +24,8 @@ def test_listeners_run_in_order_and_a_profiler_stays(heard):
     listeners = {name: lambda left, entered, name=name: heard.append(name) for name in ("second", "first")}
     greenlet.settrace(profiler)
     switches = Switches()
+    switches.add(listeners["first"])
     switches.add(listeners["second"])
-    switches.add(listeners["first"], first=True)
     switch_there_and_back()
     assert heard == ["first", "second", "profiler"] * 2
     for listener in listeners.values():

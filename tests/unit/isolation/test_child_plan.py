@@ -1,49 +1,51 @@
-"""The table of children in docs/reference/processes.md, on a machine with eight cores."""
+"""The number of children in docs/reference/processes.md, on a machine with eight cores."""
+
+import os
 
 import pytest
 from celery import Celery
 
 from greenworker.celery_compat.config.settings import with_project
 from greenworker.isolation.children.plan import plan_children
-from greenworker.settings import baseline, load_settings
+from greenworker.settings import load_settings
 
 CORES = 8
 
 
 @pytest.mark.parametrize(
-    ("project", "given", "expected"),
+    ("default", "given", "most", "assured"),
     [
-        ("celery", "children=3 concurrency=20", 3),
-        ("celery", "concurrency=5", 5),
-        ("celery", "concurrency=50", 50),
-        ("celery", "concurrency=500", 64),
-        ("celery", "concurrency=500 isolation=process", 500),
-        ("celery", "", CORES),
-        ("celery", "min_concurrency=5", 4 * CORES),
-        ("celery", "min_concurrency=50", 50),
-        ("celery", "isolation=process", 4 * CORES),
-        ("app", "", 4 * CORES),
-        ("app", "processes=4", CORES),
-        ("django", "isolation=process", 15),
-        ("django", "concurrency=50", 50),
-        ("django", "concurrency=50 database_connections=40", 30),
+        ("process", "", CORES, CORES),
+        ("process", "children=30 concurrency=20", 30, 30),
+        ("process", "children=6 processes=2", 3, 3),
+        ("process", "children=1 processes=2", 1, 1),
+        ("process", "concurrency=5", 5, 5),
+        ("process", "concurrency=1000", 1000, CORES),
+        ("process", "autoscale=20,2", 20, CORES),
+        ("process", "min_concurrency=5", 5, 5),
+        ("process", "min_concurrency=50", 50, CORES),
+        ("process", "concurrency=auto", CORES, CORES),
+        ("green", "", CORES, CORES),
+        ("green", "concurrency=1000", CORES, CORES),
+        ("green", "min_concurrency=50", CORES, CORES),
+        ("green", "children=3 concurrency=20", 3, 3),
+        ("green", "processes=4", 2, 2),
     ],
 )
-def test_the_number_of_children(monkeypatch, project, given, expected):
-    monkeypatch.setattr(baseline, "cpu_count", lambda: CORES)
-    values = dict(word.split("=") for word in given.split())
-    overrides = {("task" if key == "isolation" else "worker", key): value for key, value in values.items()}
-    settings = load_settings(overrides=overrides, environ={})
-    if project != "app":
-        with Celery(set_as_current=False, broker="redis://localhost") as celery:
-            settings = with_project(settings, celery)
-    is_auto = settings.task.isolation == "auto"
-    plan = plan_children(
-        settings,
-        baseline.baseline_of(settings),
-        cores=CORES,
-        uses_django=project == "django",
-        starts_in_children=is_auto and project != "app",
-    )
-    most = plan.baseline if plan.keeps_to_baseline and is_auto else plan.most
-    assert min(most, settings.worker.slots.maximum) == expected
+def test_the_number_of_children_and_those_that_need_not_fit_the_memory_budget(
+    monkeypatch, default, given, most, assured
+):
+    monkeypatch.setattr(os, "cpu_count", lambda: CORES)
+    overrides = {("worker", key): value for key, value in (word.split("=") for word in given.split())}
+    with Celery(set_as_current=False, broker="redis://localhost") as celery:
+        settings = with_project(load_settings(overrides=overrides, environ={}), celery)
+    plan = plan_children(settings, cores=CORES, is_default_green=default == "green")
+    assert (plan.most, plan.assured) == (most, assured)
+
+
+@pytest.mark.parametrize(
+    ("given", "follows"), [({"autoscale": "4,1"}, True), ({"concurrency": "4", "children": "2"}, False), ({}, False)]
+)
+def test_children_follow_the_slots_only_if_those_give_their_number(given, follows):
+    settings = load_settings(overrides={("worker", key): value for key, value in given.items()}, environ={})
+    assert plan_children(settings, cores=CORES, is_default_green=False).follows_slots == follows

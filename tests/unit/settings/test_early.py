@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from greenworker.settings.early import find_pool
+from greenworker.cli.pool_choice import choose_pool
 from tests.support.programs import load_program
 
 
@@ -32,20 +32,20 @@ def test_import_loads_no_module_that_needs_patching() -> None:
     ],
 )
 def test_pool_flag_is_found_in_every_spelling(arguments: list[str]) -> None:
-    assert find_pool(["worker", *arguments], {"GREENWORKER_WORKER_POOL": "threads"}) == "eventlet"
+    assert choose_pool(["worker", *arguments], {"GREENWORKER_WORKER_POOL": "threads"}) == "eventlet"
 
 
 def test_precedence_is_environment_then_files_then_default(tmp_path: Path) -> None:
     ini = tmp_path / "shop.ini"
     ini.write_text("nonsense\n[worker]\nPool = solo ; no comment\npool = eventlet\n")
-    assert find_pool([], {}) == "gevent"
-    assert find_pool(["-C", str(ini)], {}) == "gevent"
+    assert choose_pool([], {}) == "gevent"
+    assert choose_pool(["-C", str(ini)], {}) == "gevent"
     ini.write_text("nonsense\n[worker]\nPool = eventlet\npool = solo\n")
-    assert find_pool(["-C", str(ini)], {}) == "eventlet"
-    assert find_pool([], {"GREENWORKER_CONFIG": str(ini)}) == "eventlet"
-    assert find_pool(["-C", str(ini)], {"GREENWORKER_WORKER_POOL": "threads"}) == "threads"
+    assert choose_pool(["-C", str(ini)], {}) == "eventlet"
+    assert choose_pool([], {"GREENWORKER_CONFIG": str(ini)}) == "eventlet"
+    assert choose_pool(["-C", str(ini)], {"GREENWORKER_WORKER_POOL": "threads"}) == "threads"
 
 
 @pytest.mark.parametrize("arguments", [["-P"], ["-P", "nonsense"], ["-C"], ["-C", "/no/such/file"], ["-C", "a\0b"]])
 def test_invalid_input_falls_back_to_default_pool(arguments: list[str]) -> None:
-    assert find_pool(arguments, {}) == "gevent"
+    assert choose_pool(arguments, {}) == "gevent"

@@ -10,7 +10,6 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from greenworker.green.block_timer import HubBlockTimer
 
 from greenworker.green.stacks import blocking_hint, format_frame, thread_stack
 from greenworker.watchdog.preemption import find_request
@@ -71,7 +70,3 @@ def test_ssl_context_creation_gets_hint_to_share_client(monkeypatch: pytest.Monk
     ssl.create_default_context()
     [text] = [blocking_hint(place) for place in places if blocking_hint(place)]
     assert "share one HTTP client between tasks" in text
-
-
-def test_a_garbage_collection_is_not_blamed_on_the_task() -> None:
-    assert "garbage collector" in blocking_hint(f"block_timer.py:1 ({HubBlockTimer._on_collection.__name__})")

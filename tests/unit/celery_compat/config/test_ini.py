@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
@@ -161,9 +162,9 @@ def test_generated_ini_preserves_worker_behaviour(project: str, tmp_path: Path) 
     assert "celery." not in "".join(after.settings.periodic), "greenworker's own App has no such task"
 
 
-def test_native_app_keeps_the_automatic_concurrency(tmp_path: Path) -> None:
+def test_native_app_keeps_celerys_concurrency(tmp_path: Path) -> None:
     file = written(served("nothing"), tmp_path)
-    assert load_settings(config_files=[file], environ={"HOME": "/home/someone"}).worker.has_auto_concurrency
+    assert load_settings(config_files=[file], environ={"HOME": "/home/someone"}).worker.concurrency == os.cpu_count()
 
 
 def test_broadcast_queue_is_written_by_its_alias(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ import pytest
 from celery import Celery
 from celery.app.defaults import DEFAULTS
 
+from greenworker.base.resources import cpu_count
 from greenworker.celery_compat.config.report import is_read_by_celery, project_lines, startup_notes, without_effect
 from greenworker.celery_compat.config.settings import (
     COMBINED,
@@ -89,14 +90,14 @@ def test_tables_contain_only_known_celery_settings() -> None:
 # --- merging
 
 
-def test_defaults_follow_celery_except_concurrency_and_pool() -> None:
+def test_defaults_follow_celery() -> None:
     settings = merged(project())
     assert settings.broker.url == ("amqp://guest:guest@localhost:5672//",)
     assert settings.worker.queues == ("celery",)
     assert (settings.task.acks_late, settings.task.serializer, settings.results.url) == (False, "json", None)
-    assert (settings.worker.concurrency, settings.worker.pool) == (1_000, "gevent")
+    assert (settings.worker.concurrency, settings.celery_pool) == (os.cpu_count(), "prefork")
     assert str(settings.origin("task", "acks_late")) == str(settings.origin("broker", "url")) == "Celery's default"
-    assert settings.origin("worker", "concurrency").is_default
+    assert str(settings.origin("worker", "concurrency")) == "Celery's default"
 
 
 @pytest.mark.parametrize(
@@ -104,8 +105,8 @@ def test_defaults_follow_celery_except_concurrency_and_pool() -> None:
     [
         ("worker_concurrency", 8, "worker", "concurrency", 8),
         ("worker_concurrency", "8", "worker", "concurrency", 8),
-        ("worker_concurrency", "auto", "worker", "concurrency", 1_000),
-        ("worker_concurrency", 0, "worker", "concurrency", 1_000),
+        ("worker_concurrency", "auto", "worker", "concurrency", cpu_count()),
+        ("worker_concurrency", 0, "worker", "concurrency", os.cpu_count()),
         ("worker_prefetch_multiplier", 0, "worker", "prefetch_multiplier", 2.0),
         ("worker_prefetch_multiplier", 1, "worker", "prefetch_multiplier", 1.0),
         ("worker_disable_prefetch", True, "worker", "disable_prefetch", True),
@@ -319,7 +320,7 @@ def test_startup_notes_report_implicit_defaults_and_ignored_settings() -> None:
     app = project(worker_pool="eventlet", worker_state_db="state", worker_lost_wait=10.0)
     app.task(name="proj.add", shared=False)(work)
     early, pool, idle = startup_notes(merged(app), app)
-    assert merged(app).worker.has_auto_concurrency
+    assert not merged(app).worker.has_auto_concurrency
     assert not merged(project(worker_concurrency=1000)).worker.has_auto_concurrency
     assert early.startswith("Tasks are acknowledged when they start") and "task_acks_late = True" in early
     assert "-P eventlet" in pool
@@ -351,11 +352,14 @@ def test_project_sees_a_number_for_the_operators_automatic_concurrency() -> None
     assert app.conf.worker_concurrency == 1000
 
 
-@pytest.mark.parametrize("safer", [{}, {"task_acks_late": True}, {"worker_concurrency": 4}])
-def test_cold_shutdowns_with_automatic_concurrency_get_a_note(safer, monkeypatch) -> None:
+@pytest.mark.parametrize(
+    ("concurrency", "acks_late", "has_note"), [("auto", False, True), ("auto", True, False), ("4", False, False)]
+)
+def test_cold_shutdowns_with_automatic_concurrency_get_a_note(concurrency, acks_late, has_note, monkeypatch) -> None:
     monkeypatch.setenv("REMAP_SIGTERM", "SIGQUIT")
-    app = project(**safer)
-    assert any("each deploy loses" in note for note in startup_notes(merged(app), app)) == (not safer)
+    app = project(task_acks_late=acks_late)
+    settings = merged(app, environ={"GREENWORKER_WORKER_CONCURRENCY": concurrency})
+    assert any("each deploy loses" in note for note in startup_notes(settings, app)) == has_note
 
 
 def test_no_startup_notes_when_settings_are_explicit() -> None:

@@ -54,7 +54,7 @@ def printed_tasks(capsys, **node):
 
 @pytest.mark.parametrize("count", [30, 31])
 def test_a_shortened_table_says_so(capsys, count):
-    task = {"isolation": "auto", "in_children": False, "runs": 9, "longest_block": 0.0, "runtime": 1.0}
+    task = {"isolation": "green", "in_children": False, "runs": 9, "longest_block": 0.0, "runtime": 1.0}
     text = printed_tasks(capsys, tasks={f"task{number}": task for number in range(count)})
     assert (f"the 30 of {count} task names with the most runs" in text) == (count > 30)
 
@@ -65,15 +65,18 @@ def test_the_names_that_no_worker_reports_are_counted(capsys):
     assert "has all" not in text
 
 
-def test_a_task_that_was_examined_before_a_restart_is_not_called_unchecked(capsys):
-    tasks = {"old": {"watched_runs": 0, "cause": "examined"}, "new": {"watched_runs": 0}}
+def test_only_a_task_that_would_be_examined_is_listed_as_not_run_yet(capsys):
+    tasks = {"unwatched": {}, "new": {"watched_runs": 0}}
     assert printed_tasks(capsys, tasks=tasks) == "Not run yet, so not checked for shared state: new"
 
 
-@pytest.mark.parametrize(("cause", "per_core"), [("new", 3), ("computes", None)])
-def test_no_gain_is_promised_for_a_task_that_the_worker_keeps_in_children(cause, per_core):
-    task = {"isolation": "auto", "in_children": True, "runs": 100, "longest_block": 0.0, "cause": cause}
-    assert summary(task, {"runs": 100, "seconds": 30.0, "cpu": 10.0}).per_core == per_core
+@pytest.mark.parametrize(
+    ("facts", "per_core"),
+    [({}, 3), ({"computes": True}, None), ({"obstacles": ["it forks"]}, None), ({"has_own_isolation": True}, None)],
+)
+def test_no_gain_is_promised_for_a_task_that_belongs_in_children(facts, per_core):
+    task = {"isolation": "process", "in_children": True, "runs": 100, "runtime": 0.3, "typical_run": [0.1, 0.2]}
+    assert summary(task | {"computes": False} | facts, {"runs": 100, "seconds": 30.0, "cpu": 10.0}).per_core == per_core
 
 
 @pytest.mark.parametrize(
@@ -81,5 +84,5 @@ def test_no_gain_is_promised_for_a_task_that_the_worker_keeps_in_children(cause,
 )
 def test_examinations_and_imports_do_not_lower_the_gain(in_child, in_total):
     costs = {"runs": 100, "seconds": 40.0} | ({"cpu": in_total} if in_total else {})
-    task = {"isolation": "auto", "runs": 100, "longest_block": 0.0, "runtime": 0.4, "typical_run": [in_child, 0.3]}
+    task = {"isolation": "green", "runs": 100, "longest_block": 0.0, "runtime": 0.4, "typical_run": [in_child, 0.3]}
     assert summary(task, costs).per_core == 31

@@ -38,13 +38,12 @@ class Preview:
 
 @pytest.fixture
 def install(tmp_path, monkeypatch, capsys):
-    """Run the command in ``tmp_path``, on a machine with eight cores whose /etc is empty."""
+    """Run the command in ``tmp_path``, on a machine whose /etc is empty."""
     for name in [name for name in os.environ if name.startswith("GREENWORKER_") or plan.PROJECT_VARIABLES.match(name)]:
         monkeypatch.delenv(name)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(plan, "SERVICE_DIRECTORY", tmp_path / "etc")
     monkeypatch.setattr(files, "UNIT_DIRECTORY", tmp_path / "units")
-    monkeypatch.setattr(celery_unit, "cpu_count", lambda: 8)
     umask = os.umask(0o022)
 
     def run(*arguments, user=("--user", USER)):
@@ -154,12 +153,13 @@ def test_the_template_of_an_older_version_stays(install, tmp_path):
     assert "not the unit of this version" in preview.errors
 
 
-def test_celerys_documented_unit_starts_like_prefork(from_unit, tmp_path):
+def test_celerys_documented_unit_keeps_its_settings(from_unit, tmp_path):
     (tmp_path / "variables").write_text(MULTI_VARIABLES + 'GREETING="100% $ure"\n')
     preview = from_unit(multi_unit("celery", "/usr", tmp_path / "variables"))
     settings = preview.settings
     assert (settings.worker.app, settings.worker.directory, settings.worker.concurrency) == ("proj", "/usr", 8)
-    assert (settings.task.isolation, settings.task.time_limit, settings.log.file) == ("process", 300, None)
+    assert (settings.task.time_limit, settings.log.file) == (300, None)
+    assert settings.origin("task", "isolation").is_default
     assert settings.origin("worker", "name").is_default
     assert preview.variables == {"GREETING": "100% $ure"}
     assert "Left out the log file" in preview.errors
@@ -171,27 +171,28 @@ def test_each_node_of_celery_multi_becomes_a_named_worker(from_unit):
     workers = preview.settings.workers
     found = {name: (each.queues, each.concurrency, each.isolation, each.pool) for name, each in workers.items()}
     assert found == {
-        "a": (("main",), 3, "process", None),
-        "b": (("mail",), 8, "process", None),
+        "a": (("main",), 3, None, None),
+        "b": (("mail",), None, None, None),
         "c": (("mail",), None, None, "gevent"),
     }
     assert "Left out [log] level of the node c" in preview.errors
 
 
 @pytest.mark.parametrize(
-    ("command", "project", "concurrency", "isolation"),
+    ("command", "project", "concurrency", "pool"),
     [
-        ("/venv/bin/celery -A proj worker", "", "8", "process"),
-        ("/venv/bin/celery -A proj worker", "concurrency = 3", None, "process"),
-        ("/venv/bin/python3 -m celery --app=proj worker -P prefork --autoscale 9,2", "", None, "process"),
-        ("/venv/bin/celery -A proj worker -P gevent -c 500", "", "500", None),
-        ("/bin/bash -lc 'exec celery -A proj worker -P threads -c ${N:-20}'", "", "20", None),
+        ("/venv/bin/celery -A proj worker", "", None, None),
+        ("/venv/bin/celery -A proj worker", "concurrency = 3", None, None),
+        ("/venv/bin/python3 -m celery --app=proj worker -P prefork --autoscale 9,2", "", None, None),
+        ("/venv/bin/celery -A proj worker -P gevent -c 500", "", "500", "gevent"),
+        ("/bin/bash -lc 'exec celery -A proj worker -P threads -c ${N:-20}'", "", "20", "threads"),
     ],
 )
-def test_the_pool_decides_where_it_starts(from_unit, command, project, concurrency, isolation):
+def test_only_the_units_own_pool_and_concurrency_are_written(from_unit, command, project, concurrency, pool):
     preview = from_unit(f"ExecStart={command}", project=project)
     values = dict(line.split(" = ") for line in preview.files["shop.ini"].splitlines() if " = " in line)
-    assert (values["app"], values.get("concurrency"), values.get("isolation")) == ("proj", concurrency, isolation)
+    assert (values["app"], values.get("concurrency"), values.get("pool")) == ("proj", concurrency, pool)
+    assert "isolation" not in values
     assert "Left out the rest" not in preview.errors
 
 
@@ -230,7 +231,7 @@ def test_a_unit_that_cannot_be_understood_is_refused(from_unit, lines, project, 
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("setting", "expected"),
-    [("worker_concurrency=3", "isolation = process"), ("worker_pool='gevent'", "name a worker_pool")],
+    [("worker_concurrency=3", "app = proj"), ("worker_pool='gevent'", "name a worker_pool")],
 )
 def test_the_projects_own_settings_are_asked_for(install, tmp_path, setting, expected):
     (tmp_path / "proj.py").write_text(f"from celery import Celery\napp = Celery()\napp.conf.update({setting})\n")

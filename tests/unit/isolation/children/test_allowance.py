@@ -15,7 +15,7 @@ def test_children_grow_in_number_only_once_they_have_shown_their_size(child_byte
         return 100 + sum(child_bytes * min(age, 3) // 3 for age in ages)
 
     memory = SimpleNamespace(measure=measure, upper_bound=lambda: measure() + 100 * len(ages))
-    allowance = ChildAllowance(1, 40, 1000, ages.__len__, memory)
+    allowance = ChildAllowance(1, lambda: 40, 1000, ages.__len__, memory)
     for second in range(60):
         ages[:] = [age + 1 for age in ages] + [0] * (allowance.children() - len(ages))
         allowance.update(second)

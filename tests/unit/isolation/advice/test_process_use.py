@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 from celery import Celery
 from django.utils.functional import SimpleLazyObject
-from greenworker.isolation.placement.task_code import gevent_use, process_use
 
 from greenworker import App
+from greenworker.isolation.advice.task_code import process_use
 
 
 def use_in(source: str) -> str:
@@ -69,6 +69,6 @@ def test_detection_follows_decorators_and_methods() -> None:
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="older versions have no lazy imports")
 def test_lazy_imports_are_recognized_and_left_unresolved() -> None:
     scope = {"__name__": "shop"}
-    exec("lazy from pebble import ProcessPool\nlazy from gevent import spawn\ndef run(): spawn(ProcessPool)", scope)
+    exec("lazy from pebble import ProcessPool\ndef run(): ProcessPool()", scope)
     task = SimpleNamespace(run=scope["run"], __module__="shop")
-    assert (process_use(task), gevent_use(task)) == ("pebble.ProcessPool", True)
+    assert process_use(task) == "pebble.ProcessPool"

@@ -7,15 +7,13 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
-from greenworker.isolation.placement.failures import BAD_HOST, HANG
-from greenworker.isolation.placement.symptoms import hang_symptom, symptom_of
 
 from greenworker.adaptive.policy import ConcurrencyPolicy, Observed
 from greenworker.base.host_failures import INTERRUPTED
 from greenworker.base.observations import CallEnded, CallStarted
-from greenworker.errors import WorkerLostError
 from greenworker.execution.outcome import Failed
 from greenworker.integrations.calls.observer import failure_in
+from greenworker.isolation.advice.symptoms import BAD_HOST, symptom_of
 
 ERRORS = {
     "pika": "concurrent poll() invocation",
@@ -28,11 +26,6 @@ ERRORS = {
 @pytest.mark.parametrize("client", ERRORS)
 def test_the_error_of_a_shared_client_is_a_sign(client):
     assert symptom_of(SimpleNamespace(run=None), Failed(RuntimeError(ERRORS[client]), "")).is_sign
-
-
-def test_task_that_calls_sys_exit_is_better_off_in_a_child():
-    symptom = symptom_of(SimpleNamespace(run=None, child=None), Failed(WorkerLostError("exitcode 1"), ""))
-    assert symptom.is_contained
 
 
 def request_after(*observations):
@@ -79,8 +72,3 @@ def test_a_call_that_fails_in_the_worker_itself_is_not_blamed_on_its_host(cause,
 )
 def test_a_failed_call_excuses_only_the_errors_that_it_explains(end, error, is_hosts):
     assert (symptom_of(request_after(CallEnded(0, **end)), Failed(error, "")) is BAD_HOST) == is_hosts
-
-
-def test_a_run_that_hangs_after_its_answer_still_counts():
-    assert hang_symptom(request_after()) is BAD_HOST
-    assert hang_symptom(request_after(CallEnded(0, status=200, has_body=True))) is HANG

@@ -5,9 +5,9 @@ import inspect
 import platform
 
 import pytest
-from greenworker.isolation.placement.self_check import check_readers
 
 from greenworker.celery_compat.watched_runs import CeleryWatch
+from greenworker.isolation.advice.self_check import check_readers
 from greenworker.sharing import sites, variables
 from greenworker.sharing.history import assigned_attributes
 from greenworker.watch.summary import WatchSummary, export

@@ -4,8 +4,8 @@ import sys
 from types import ModuleType, SimpleNamespace
 
 import pytest
-from greenworker.isolation.placement.refreshes import find_refreshes
 
+from greenworker.isolation.advice.refreshes import find_refreshes
 from greenworker.sharing.source import ProjectCode
 
 PRICES = """
