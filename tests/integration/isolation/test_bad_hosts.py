@@ -1,12 +1,12 @@
-"""A remote host's own failures send no task name to children, and are counted as that host's."""
+"""A remote host's own failures are counted as that host's, and not as the task's."""
 
 import json
 import re
 from urllib.parse import urlsplit
 
 import pytest
-from greenworker.isolation.placement.failures import SUSPICIOUS_FAILURES
 
+from greenworker.isolation.advice.symptoms import BAD_HOST, REFUSAL
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scheduling.services import Shop
@@ -14,6 +14,7 @@ from tests.support.servers.bad_hosts import UNRESOLVABLE, bad_hosts
 from tests.support.tiers import quick_only
 from tests.support.worker import Worker, run_in_process
 
+RUNS = 3
 LIBRARIES = ["requests", "urllib3", "urllib", "httpx", "async_httpx", "aiohttp"]
 FAILURES = {
     "unresolved": "name not resolved",
@@ -31,12 +32,14 @@ FAILURES = {
 
 
 class Webhooks(Shop):
-    def finish(self, task, *args, count=SUSPICIOUS_FAILURES, **options):
+    def finish(self, task, *args, count=RUNS, **options):
         for result in [self.client.send_task(task, args, **options) for _ in range(count)]:
             result.get(60, propagate=False)
 
-    def has_failed_green(self, task):
-        return self.inspect("isolation")["verdicts"][task]["cause"] == "fails"
+    def own_errors(self, task):
+        """Return the kinds of error that the doctor would blame on the task."""
+        errors = self.inspect("deployment_facts")["tasks"][task]["tally"]["errors"]
+        return {kind: count for kind, count in errors.items() if kind not in (BAD_HOST.kind, REFUSAL.kind)}
 
     def row(self, url):
         """Return the host's row in ``inspect services``, which cuts off a name that is too long."""
@@ -53,7 +56,7 @@ def urls(tmp_path_factory):
 @pytest.fixture(scope="module", params=quick_only(["gevent", "eventlet"], "gevent"))
 def project(request, open_module_scene):
     project = Webhooks(open_module_scene("redis", results="redis"))
-    ini = {"worker": {"pool": request.param, "concurrency": "auto"}, "task": {"isolation": "auto"}}
+    ini = {"worker": {"pool": request.param, "concurrency": "auto"}}
     files = {"webhooks.py": load_program("services/webhooks")}
     with Worker(project.scene.folder, app="webhooks", ini=ini, files=files, environ=project.environ) as project.process:
         yield project
@@ -63,21 +66,23 @@ def project(request, open_module_scene):
 @pytest.mark.quick_cases("requests-raise")
 @pytest.mark.parametrize("how", ["raise", "retry", "log"])
 @pytest.mark.parametrize("library", LIBRARIES)
-def test_no_failure_of_a_host_counts_against_green_threads(project, urls, library, how):
+def test_no_failure_of_a_host_counts_against_the_task(project, urls, library, how):
     task = f"deliver.{library}"
     for kind, failure in FAILURES.items():
         project.finish(task, urls["healthy"], count=1)
+        before = project.own_errors(task)
         project.finish(task, urls[kind], how, 0.2 if kind.startswith("silent") else 20)
-        assert not project.has_failed_green(task), kind
+        if how == "raise":  # an error that the task catches is reported as that
+            assert project.own_errors(task) == before, kind
         row = project.row(urls[kind])
         assert re.fullmatch(failure, row["last_failure"]), kind
-        assert row["failures"] >= SUSPICIOUS_FAILURES
+        assert row["failures"] >= RUNS
     assert project.row(urls["healthy"])["failures"] == 0
 
 
 def test_a_name_that_the_task_resolves_itself(project):
     project.finish("checked", UNRESOLVABLE)
-    assert not project.has_failed_green("checked")
+    assert not project.own_errors("checked")
 
 
 @pytest.mark.full
@@ -85,25 +90,15 @@ def test_a_name_that_the_task_resolves_itself(project):
 @pytest.mark.parametrize("library", ["requests", "aiohttp"])
 def test_a_time_limit_that_ends_the_wait_for_a_host(project, urls, library, limit):
     for kind in "silent", "silent_handshake":
+        project.finish(f"deliver.{library}", urls["healthy"], count=1)
+        before = project.own_errors(f"deliver.{library}")
         project.finish(f"deliver.{library}", urls[kind], **{limit: 0.5})
-        assert not project.has_failed_green(f"deliver.{library}")
-
-
-@pytest.mark.full
-def test_runs_that_hang_at_a_host(project, urls):
-    task = "deliver.requests"
-    project.finish(task, urls["healthy"], count=20)
-    waits = [(urls[kind], "raise", 35) for kind in ("silent", "silent_handshake") * SUSPICIOUS_FAILURES]
-    results = [project.client.send_task(task, args) for args in waits]
-    project.process.wait_for_line("may hang", 60)
-    wait_until(lambda: all(each.ready() for each in results), 150)
-    assert not re.search(r"deliver\.requests.*does not end", project.process.output)
-    assert not project.has_failed_green(task)
+        assert project.own_errors(f"deliver.{library}") == before
 
 
 def test_an_error_after_a_call_that_has_worked_still_counts(project, urls):
     project.finish("broken", urls["certificate"], urls["healthy"])
-    wait_until(lambda: project.has_failed_green("broken"))
+    wait_until(lambda: project.own_errors("broken") == {"KeyError": RUNS})
 
 
 def test_the_doctor_names_the_failing_hosts(project, urls):

@@ -3,7 +3,7 @@
 import psutil
 import pytest
 
-from tests.support.execution.isolation import is_running, pids, shop
+from tests.support.execution.isolation import NO_GREEN_TASK, is_running, pids, shop
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 from tests.support.worker import READY
@@ -31,15 +31,14 @@ def test_beat_goes_on_after_the_fork_server_is_killed(open_scene: OpenScene, pro
     assert worker.output.count("Restarting the worker") == processes
 
 
-def test_a_moved_task_stays_in_children_after_the_fork_server_is_killed(open_scene: OpenScene) -> None:
+def test_a_worker_without_green_tasks_goes_on_after_the_fork_server_is_killed(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
-    with shop(scene, "celery") as worker:
-        wait_until(lambda: scene.run("compute", 0.6) != worker.pid, TIMEOUT)
+    with shop(scene, "celery", **NO_GREEN_TASK) as worker:
         (server,) = psutil.Process(worker.pid).children()
         children = server.children()
         server.kill()
         wait_until(lambda: not any(is_running(each.pid) for each in children), TIMEOUT)
-        assert scene.call("compute", 0.6).get(TIMEOUT) != worker.pid
+        assert scene.call("where").get(TIMEOUT) != worker.pid
         worker.wait_for_line(READY, TIMEOUT, count=2)
 
 

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import json
 import time
+from pathlib import Path
 
 import pytest
 
 from greenworker.base.resources import cpu_count
-from greenworker.isolation.children.plan import CHILDREN_PER_CPU
 from greenworker.isolation.children.pool import IDLE_TIMEOUT
-from tests.support.execution.isolation import BEGIN_GREEN, isolation_of, pids, shop
-from tests.support.polling import wait_until
+from tests.support.execution.isolation import BEGIN_GREEN, NO_GREEN_TASK, isolation_of, pids, shop
 from tests.support.scene import OpenScene
 from tests.support.worker import run
 
 full = pytest.mark.full
-NO_GREEN_TASK = {"task tests.*_green": {"isolation": "process"}}
 
 
 def test_one_task_per_child_gives_each_task_a_fresh_process(open_scene: OpenScene) -> None:
@@ -47,7 +45,7 @@ def test_doctor_judges_by_all_runs_if_each_has_a_fresh_process(open_scene: OpenS
         for seconds in runs:
             scene.run("compute", seconds)
         done = run(scene.folder, "doctor", "-b", scene.url, "--json", "--timeout", "5")
-        return json.loads(done.stdout)["tasks"]["tests.compute"]["cpu_seconds"]
+        return json.loads(done.stdout)["tasks"]["tests.compute"]["typical_run"][0]
 
     with shop(scene, "celery", celery={"worker_max_tasks_per_child": 1}):
         first = cpu_seconds_after(1.0)
@@ -58,7 +56,7 @@ def test_doctor_judges_by_all_runs_if_each_has_a_fresh_process(open_scene: OpenS
 def test_as_many_children_as_prefork_keeps_outlast_a_lull(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
     (scene.folder / "hasty.py").write_text("from greenworker.isolation.children import pool\npool.IDLE_TIMEOUT = 0.3\n")
-    with shop(scene, "celery", "--autoscale", "4,1", "--include", "hasty"):
+    with shop(scene, "celery", "--autoscale", "4,1", "--include", "hasty", **NO_GREEN_TASK):
         child = scene.run("pinned_process")
         time.sleep(1.0)  # the idle time is what is tested
         assert scene.run("pinned_process") == child
@@ -72,20 +70,37 @@ def test_other_flags_allow_green_tasks(open_scene: OpenScene, flags: str) -> Non
         assert scene.run("where") == worker.pid
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("flags", ["", "--min-concurrency 2"])
-def test_tasks_that_compute_and_wait_get_more_children_than_in_prefork_only_with_a_flag(
-    open_scene: OpenScene, flags: str
-) -> None:
-    scene = open_scene("redis", results="redis")
-    with shop(scene, "celery", *flags.split(), **BEGIN_GREEN) as worker:
-        wait_until(lambda: scene.run("compute_then_wait") != worker.pid, 60.0, "the move to a child")
-        places = {scene.outcome(each) for each in scene.send("compute_then_wait", count=10 * cpu_count())}
-        assert (len(places - {worker.pid}) > cpu_count()) == bool(flags)
-
-
 @full
 def test_concurrency_for_green_threads_does_not_become_as_many_children(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
-    with shop(scene, "celery", "-c", "999", "--max-tasks-per-child", "1"):
-        assert isolation_of(scene)["max_children"] == CHILDREN_PER_CPU * cpu_count()
+    with shop(scene, "celery", "-c", "999", "--thread-safe"):
+        assert isolation_of(scene)["max_children"] == cpu_count()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--min-concurrency 20 --isolation process",
+        "--min-concurrency 20",
+        "--min-concurrency 20 --max-tasks-per-child 1",
+        "-c 20",
+    ],
+)
+def test_waiting_tasks_get_as_many_children_as_the_concurrency(
+    open_scene: OpenScene, tmp_path: Path, flags: str
+) -> None:
+    scene = open_scene("redis", results="redis")
+    with shop(scene, "celery", *flags.split()):
+        ids = scene.send("pinned_process", str(tmp_path / "gate"), count=20)
+        assert len({note["pid"] for note in scene.wait_notes(20, *ids, timeout=60)}) == 20
+        (tmp_path / "gate").touch()
+
+
+@full
+def test_small_children_outnumber_the_cores(open_scene: OpenScene, tmp_path: Path) -> None:
+    scene = open_scene("redis", results="redis")
+    with shop(scene, "celery", "-c", "100"):
+        ids = scene.send("pinned_process", str(tmp_path / "gate"), count=cpu_count() + 1)
+        scene.wait_notes(len(ids), *ids, timeout=60)
+        (tmp_path / "gate").touch()

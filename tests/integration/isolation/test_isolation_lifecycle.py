@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.execution.isolation import GEVENT_AUTO, is_running, pids, shop
+from tests.support.execution.isolation import NO_GREEN_TASK, is_running, pids, shop
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 from tests.support.worker import READY
 
 full = pytest.mark.full
+PARENTS = [pytest.param(NO_GREEN_TASK, id="unpatched"), pytest.param({}, id="patched", marks=full)]
 
 
 def parent_of(pid: int) -> int:
@@ -35,11 +36,12 @@ def test_children_are_recycled_at_task_or_memory_limit(open_scene: OpenScene) ->
     assert sorted(pids(scene, "process_shutdown")) == sorted([first, fourth, last])
 
 
+@pytest.mark.parametrize("sections", PARENTS)
 def test_a_warm_shutdown_waits_for_children_even_if_they_get_the_signal_too(
-    open_scene: OpenScene, tmp_path: Path
+    open_scene: OpenScene, tmp_path: Path, sections: dict
 ) -> None:
     scene, gate = open_scene("redis", results="redis"), tmp_path / "gate"
-    with shop(scene, "celery") as worker:
+    with shop(scene, "celery", **sections) as worker:
         running = scene.call("pinned_process", str(gate))
         child = scene.wait_notes(1, running)[0]["pid"]
         server = parent_of(child)
@@ -68,12 +70,13 @@ def test_no_process_outlives_the_worker(open_scene: OpenScene, signum: signal.Si
 
 @pytest.mark.environment("arguments")
 @full
+@pytest.mark.parametrize("sections", PARENTS)
 @pytest.mark.parametrize("arguments", [(), ("--processes", "2")])
 def test_a_reload_lets_children_finish_and_forks_new_ones(
-    open_scene: OpenScene, tmp_path: Path, arguments: tuple[str, ...]
+    open_scene: OpenScene, tmp_path: Path, arguments: tuple[str, ...], sections: dict
 ) -> None:
     scene, gate = open_scene("redis", results="redis"), tmp_path / "gate"
-    with shop(scene, "celery", *arguments) as worker:
+    with shop(scene, "celery", *arguments, **sections) as worker:
         running = scene.call("pinned_process", str(gate))
         child = scene.wait_notes(1, running)[0]["pid"]
         worker.send(signal.SIGHUP)
@@ -85,15 +88,14 @@ def test_a_reload_lets_children_finish_and_forks_new_ones(
 
 
 @pytest.mark.full
-def test_if_no_child_can_start_tasks_of_a_gevent_project_run_in_the_worker_and_the_others_wait(
+def test_if_no_child_can_start_green_tasks_run_and_the_others_wait(
     open_scene: OpenScene,
 ) -> None:
     scene = open_scene("redis", results="redis")
-    with shop(scene, "celery", *GEVENT_AUTO) as worker:
+    with shop(scene, "celery", "-P", "gevent") as worker:
         (scene.folder / "no-children").touch()
-        assert [scene.run("compute", seconds) for seconds in (0.15, 0.15, 0.0)] == [worker.pid] * 3
-        worker.wait_for_line("Cannot start a child process: it ended with exitcode 3 before it was ready")
         waiting = scene.call("pinned_process")
+        worker.wait_for_line("Cannot start a child process: it ended with exitcode 3 before it was ready")
         assert scene.run("where") == worker.pid
         assert waiting.state == "PENDING"
     assert scene.waiting() == 1

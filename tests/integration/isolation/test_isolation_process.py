@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.execution.isolation import is_running, isolation_of, pids, shop
+from tests.support.execution.isolation import NO_GREEN_TASK, is_running, isolation_of, pids, shop
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
 from tests.support.worker import run
@@ -21,6 +21,7 @@ full = pytest.mark.full
 SETUPS = [
     ("celery", "gevent", "redis"),
     ("app", "threads", "sqlite"),
+    pytest.param(("celery", "prefork", "redis"), marks=full),
     pytest.param(("app", "gevent", "redis"), marks=full),
     pytest.param(("celery", "threads", "rabbitmq"), marks=full),
     pytest.param(("celery", "eventlet", "redis"), marks=full),
@@ -32,18 +33,20 @@ SETUPS = [
 def scene(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[Scene]:
     kind, pool, broker = request.param
     scene = open_module_scene(broker, results=True if broker == "sqlite" else "redis")
-    with shop(scene, kind, "-P", pool, "--isolation", "process", "-c", "3") as worker:
+    sections = NO_GREEN_TASK if pool == "prefork" else {}
+    with shop(scene, kind, "-P", pool, "--isolation", "process", "-c", "3", **sections) as worker:
         scene.workers.append(worker)
         yield scene
 
 
-def test_tasks_run_in_children_unless_their_option_says_otherwise(scene: Scene) -> None:
+def test_tasks_run_in_children_unless_their_option_says_otherwise(scene: Scene, request: pytest.FixtureRequest) -> None:
     (worker,) = scene.workers
     child = scene.run("where")
     assert child != worker.pid
     assert child in pids(scene, "process_init")
     assert scene.run("coroutine") != worker.pid
-    assert scene.run("pinned_green") == worker.pid
+    is_overridden = "prefork" in request.node.callspec.id
+    assert (scene.run("pinned_green") == worker.pid) != is_overridden
 
 
 @pytest.mark.full

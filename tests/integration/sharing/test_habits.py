@@ -12,7 +12,6 @@ import coverage
 import pytest
 
 from tests.support.celery_compat.celery_worker import CeleryWorker
-from tests.support.execution.isolation import GEVENT_AUTO
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene
 from tests.support.worker import environment
@@ -55,7 +54,7 @@ def test_worker_watches_an_installed_project(open_scene: OpenScene, place: str) 
     scene = open_scene("redis", results="redis", app="habits")
     (installed := scene.folder / "site-packages").mkdir()
     (installed / "habits.py").write_text(HABITS)
-    arguments = ("-c", "1") if place == "child" else GEVENT_AUTO
+    arguments = ("-c", "1", "-l", "INFO") if place == "child" else ("-P", "gevent", "--thread-safe")
     with scene.worker(arguments=arguments, environ={"PYTHONPATH": str(installed)}) as worker:
         for task in TASKS:
             for number in range(4):
