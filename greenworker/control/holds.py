@@ -147,7 +147,7 @@ class Holds:
             return ONE_AT_A_TIME
         if facts.computes:
             return None
-        is_unfit = facts.shares or facts.obstacles or facts.watched_runs is None
+        is_unfit = facts.shares or facts.obstacles or not self._isolation.can_examine
         if facts.is_in_children_by_default and may_run_green(settings) and not is_unfit:
             return IN_CHILDREN
         if settings.worker.pool == "solo":

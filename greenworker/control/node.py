@@ -106,6 +106,9 @@ class IsolationView(Protocol):
     modes: Modes
     has_default_children: bool  # no setting has chosen their number
 
+    @property
+    def can_examine(self) -> bool: ...
+
     def children(self) -> Children: ...
 
     def tasks(self, names: Sequence[str]) -> dict[str, TaskFacts]:

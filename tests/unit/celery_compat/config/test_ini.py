@@ -22,6 +22,7 @@ from greenworker.base.clock import SystemClock
 from greenworker.beat.timetable import periodic_tasks
 from greenworker.celery_compat.app import CeleryApp
 from greenworker.celery_compat.config.ini import for_ini
+from greenworker.isolation.modes import Modes
 from greenworker.settings import Settings, load_settings
 from greenworker.settings.printing import given_text
 
@@ -132,6 +133,7 @@ def what_a_worker_does(app: CeleryApp) -> Mapping[str, Any]:
     sections = {field.name: getattr(settings, field.name) for field in fields(Settings)}
     for of_their_own in ("queues", "routes", "limits", "periodic", "origins", "files", "make_kombu"):
         del sections[of_their_own]
+    sections["task"] = replace(settings.task, isolation=Modes(app).default.isolation)  # the file spells out auto
     queues = {name: replace(app.queue_spec(name), entity=None) for name in app.celery.amqp.queues}
     routes = {
         (name, args): [
@@ -146,7 +148,7 @@ def what_a_worker_does(app: CeleryApp) -> Mapping[str, Any]:
         name: app.celery.conf[name] for name in DEFAULTS if not name.startswith(("broker_", "task_queues", "beat_"))
     }
     conf["result_backend"] = conf["result_backend"] or "disabled"  # both mean no backend
-    if conf["worker_concurrency"] is None:  # the file says auto, which the project then sees as the number of slots
+    if conf["worker_concurrency"] is None:  # the file has the default, which the project then sees
         conf["worker_concurrency"] = int(settings.worker.concurrency)
     if isinstance(conf["result_expires"], timedelta):
         conf["result_expires"] = conf["result_expires"].total_seconds()
@@ -211,3 +213,8 @@ def test_unmapped_celery_settings_get_a_remark() -> None:
     app = served("nothing")
     app.celery.conf.update(values)
     assert {name for name, _ in for_ini(app)[1]} == set(values)
+
+
+def test_file_keeps_a_prefork_projects_tasks_in_children_for_an_app(tmp_path: Path) -> None:
+    file = written(served("nothing"), tmp_path)
+    assert load_settings(config_files=(file,), environ={}).task.isolation == "process"
