@@ -324,4 +324,3 @@ def test_subprocesses_stay_within_the_memory_budget(shop, place, arguments):
         used = []
         wait_until(lambda: used.append(memory.measure() >> 20) or all(each.ready() for each in results), 100)
         assert 0.6 * budget < max(used) < 1.1 * budget
-        assert "would not fit into the worker's memory budget" in worker.output

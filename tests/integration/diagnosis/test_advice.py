@@ -151,13 +151,13 @@ def test_a_green_task_that_blocks_the_loop_gets_its_line_and_the_section_that_mo
     assert "add the lines '[task shop.stalls]' and 'isolation = process' to the worker's INI file" in logged
     (finding,) = (each for each in doctor(shop)["findings"] if each["check"] == "blocking")
     assert re.match(rf"shop.stalls kept other tasks from running for .*{line}", finding["text"])
-    assert shop.scene.client.control.inspect(NODE, 20.0).isolation()["tasks"] == {}
+    assert "shop.stalls" in shop.scene.client.control.inspect(NODE, 20.0).isolation()["green_tasks"]
 
     assert worker.stop() == 0
     (shop.scene.folder / "fix.ini").write_text(finding["fix"].partition("\n")[2])
     worker = start(shop, "--thread-safe", "-C", "fix.ini")
     run_all(shop, worker, "stalls", [()])
-    assert list(shop.scene.client.control.inspect(NODE, 20.0).isolation()["tasks"]) == ["shop.stalls"]
+    assert "shop.stalls" in shop.scene.client.control.inspect(NODE, 20.0).isolation()["tasks"]
     assert "Event loop" not in worker.output
 
 

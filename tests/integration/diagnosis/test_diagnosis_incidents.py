@@ -26,7 +26,7 @@ def shop(request, open_module_scene):
     shop = Shop(open_module_scene(request.param), "celery")
     (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/incidents"))
     sections = {"task shop.child": {"isolation": "process"}, "task shop.leak": {"isolation": "green"}}
-    sections["task shop.green"] = {"begins_green": "yes"}
+    sections |= {f"task shop.{name}": {"begins_green": "yes"} for name in ("green", "slow")}
     worker = shop.start(worker={"concurrency": 4, "children": 2}, **sections)
     yield shop
     worker.kill()
@@ -79,7 +79,7 @@ def test_hanging_tasks_are_a_problem_with_their_line(shop, task, state):
 def test_a_long_backlog_is_a_warning_with_its_tasks_and_bottleneck(shop):
     shop.scene.fill("shop.slow", count=1_000)
     try:
-        wait_until(lambda: (node := vitals(shop))["busy"] >= node["slots"])  # until then, its limit is the bottleneck
+        wait_until(lambda: (node := vitals(shop))["busy"] >= node["slots"])
         code, found = diagnose(shop, "behind")
         assert (code, found["level"]) == (0, "warning")
         assert "the oldest for" in found["text"] and "100% shop.slow. The bottleneck is the number of" in found["text"]

@@ -337,7 +337,7 @@ def test_long_calls_resume_soon_after_a_short_pause(
     broker: str, tmp_path: Path, request: pytest.FixtureRequest, busy_url: str
 ) -> None:
     with open_services(tmp_path, request, broker, **{"limit tests.wait.*": SECTIONS["limit tests.wait.*"]}) as scene:
-        scene.start("one", "two", arguments=["-c", "100"])
+        scene.start("one", "two", arguments=["--thread-safe", "-c", "100"])
         scene.send("wait.plain", "slow", 0, f"{busy_url}briefly", "urllib")
         wait_until(lambda: "for slow is open" in scene.log())
         scene.send("wait.plain", "slow", 20, count=60)

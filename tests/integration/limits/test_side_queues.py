@@ -99,7 +99,7 @@ def test_backlog_goes_on_after_its_limit_is_edited(scene: LimitedScene, added: d
     scene.send(TASK, "busy", 0.5, count=60, priority=3)
     scene.wait_finished(2)
     assert worker.stop() == EXIT_OK
-    scene.start_with({"max_running": "30 per argument account", **added}, arguments=["-c", "30"])
+    scene.start_with({"max_running": "30 per argument account", **added}, arguments=["--thread-safe", "-c", "30"])
     scene.wait_finished(60, 30.0)
 
 

@@ -125,11 +125,11 @@ def test_a_worker_may_have_several_processes_or_another_pool(service):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("setting", ["pool = gevent\npreload = yes", "isolation = green"])
+@pytest.mark.parametrize("setting", ["pool = gevent", "isolation = green"])
 @pytest.mark.parametrize("is_first", [False, True])
 def test_only_the_worker_with_green_tasks_is_patched(service, setting, is_first):
     sections = ["[worker plain]\nqueues = plain\n", f"[worker green]\nqueues = green\n{setting}\n"]
-    service.write("".join(reversed(sections) if is_first else sections))
+    service.write("[worker]\npreload = yes\n" + "".join(reversed(sections) if is_first else sections))
     with service.running() as worker:
         for name in "plain", "green":
             described = service.describe(name)
