@@ -18,7 +18,9 @@ def project_worker(scene: Scene, *arguments: str, **settings: object) -> Worker:
     for name in "shop", "prefork_habits":
         (scene.folder / f"{name}.py").write_text(load_program(f"isolation/{name}"))
     environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "SETTINGS": json.dumps(settings)}
-    return scene.worker(app="prefork_habits:app", arguments=arguments, environ=environ)
+    # This shows a green task before the import. A second import would hang up the terminal that the first opens.
+    green = {"task tests.pinned_green": {"isolation": "green"}}
+    return scene.worker(app="prefork_habits:app", arguments=arguments, environ=environ, **green)
 
 
 @pytest.fixture(scope="module")

@@ -159,9 +159,9 @@ def test_task_that_refreshes_a_global_is_not_sent_away_from_its_readers(scene: S
 
 
 @watches_green_runs
-def test_borrowing_from_a_pool_is_no_finding(scene: Scene) -> None:
+def test_borrowing_from_a_pool_is_no_firm_finding(scene: Scene) -> None:
     assert {scene.run("search.borrow", name) for name in "abcde"} == {scene.workers[0].pid}
-    assert not facts_of(scene, "search.borrow")["shares"]
+    assert not any(facts_of(scene, "search.borrow")["shares"].values())
 
 
 @pytest.mark.full
