@@ -20,6 +20,7 @@ NOT_ALWAYS_PATCHED = {
     "threading:_start_joinable_thread",
     *("_thread:start_new_thread", "multiprocessing.connection:wait", "billiard.connection:wait"),  # eventlet
 }
+ONLY_IN_CHILDREN = {"multiprocessing.process:BaseProcess.start", "os:openpty"}
 
 
 def words(*tables):
@@ -95,4 +96,5 @@ def test_a_live_worker_has_the_patches_of_the_catalog_and_no_others(pool, tmp_pa
     assert "Cannot adapt" not in worker.output
     if pool == "gevent":
         absent = {name for name, is_in_place in in_worker["in_place"].items() if not is_in_place}
-        assert {name for name in absent if not name.startswith("eventlet")} <= NOT_ALWAYS_PATCHED
+        assert {name for name in absent if not name.startswith("eventlet")} <= NOT_ALWAYS_PATCHED | ONLY_IN_CHILDREN
+    assert all(in_child["in_place"][name] for name in ONLY_IN_CHILDREN)

@@ -23,7 +23,15 @@ import pytest
 from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_client import celery_client
 from tests.support.celery_compat.celery_worker import CeleryWorker
-from tests.support.celery_compat.configurations import CONFIGURATIONS, FAST, GREEN, PROCESS, TRACER, Configuration
+from tests.support.celery_compat.configurations import (
+    CONFIGURATIONS,
+    FAST,
+    GREEN,
+    MIXED,
+    PROCESS,
+    TRACER,
+    Configuration,
+)
 from tests.support.polling import wait_until
 from tests.support.servers import rabbitmq, redis_server
 from tests.support.worker import REPOSITORY, Worker, imported_ini
@@ -170,7 +178,7 @@ def prefork(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         *((way, "") for way in CONFIGURATIONS),
         (Configuration(FAST, GREEN), "signals"),  # receivers keep a task on the fast path, but end batched results
         pytest.param(Configuration(FAST, PROCESS), "signals", marks=pytest.mark.full),
-        (Configuration(TRACER, GREEN), "imported settings"),
+        (Configuration(TRACER, MIXED), "imported settings"),
     ],
     ids=str,
 )

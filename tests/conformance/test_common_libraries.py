@@ -81,7 +81,7 @@ def serving(handler: type[StreamRequestHandler]) -> Iterator[Server]:
 
 
 def customers_of(library: str) -> list[str]:
-    return [f"{library}-{number}" for number in range(BACKLOG)]
+    return [f"customer-{library}-{number}" for number in range(BACKLOG)]
 
 
 def new_customer() -> list[str]:

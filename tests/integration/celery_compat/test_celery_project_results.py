@@ -62,7 +62,8 @@ def test_results_are_stored_after_redis_outage_without_rerunning_tasks(
     with worker(tmp_path, rabbitmq_url, redis.url(), ini) as shop:
         shop.wait_for_line("Results cannot be stored in redis://.*Connection refused")
         ids = send(rabbitmq_url, "shop.note", 200)
-        wait_until(lambda: notes.exists() and len(notes.read_text().split()) == 200, what="all tasks to run")
+        held = 200 if ini is GREEN else 2  # a message is not acked before its result is stored, and children get few
+        wait_until(lambda: notes.exists() and len(notes.read_text().split()) >= held, what=f"{held} tasks to run")
         with redis:
             looker = client(redis.url())
             wait_until(lambda: all(looker.mget([f"celery-task-meta-{task_id}" for task_id in ids])), what="results")

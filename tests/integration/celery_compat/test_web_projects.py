@@ -18,7 +18,6 @@ from celery.result import ResultSet
 
 from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_client import celery_client
-from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.integrations.django_project import SHARED, django_environ, server
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene
@@ -33,8 +32,8 @@ FLASK = REPOSITORY / "tests/support/projects/with_flask"
 def make_worker(
     folder: Path, app: str | None, slots: int, environ: Mapping[str, str], arguments: Sequence[str] = ()
 ) -> Worker:
-    ini = {"worker": {"concurrency": slots}, "log": {"level": "WARNING"}, **BEGIN_GREEN}
-    return Worker(folder, app=app, ini=ini, environ=environ, arguments=arguments)
+    arguments = [*arguments, "--isolation", "green", "-c", str(slots)]  # flags override an imported INI file
+    return Worker(folder, app=app, ini={"log": {"level": "WARNING"}}, environ=environ, arguments=arguments)
 
 
 def most_connections(worker: Worker, server: Postgres, results: ResultSet) -> int:

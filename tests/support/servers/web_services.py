@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler
 from typing import Any
 
 LATENCY = 0.1  # seconds
-CUSTOMER = re.compile(r"warm-up(-\d+)?|[a-z][a-z0-9_]*-\d-\d+")
+CUSTOMER = re.compile(r"(examined|customer-[a-z0-9_]+)-\d+")
 
 
 class Api(BaseHTTPRequestHandler):
