@@ -93,7 +93,7 @@ def test_a_celery_project_fails_its_chords_and_calls_its_errbacks(open_scene: Op
     scene = open_scene(broker, app=APP, results="redis")
     client = scene.new_celery(task_queues=None)
     environ = {"BROKER": scene.url, "BACKEND": scene.results_url, **scene.journal.environ}
-    with Worker(scene.folder, app=APP, ini=BEGIN_GREEN, environ=environ, arguments=["--processes", "1"]):
+    with Worker(scene.folder, app=APP, ini=BEGIN_GREEN, environ=environ, arguments=["--processes", "1", "-c", "10"]):
         plain = client.send_task("tests.early", [LONG])
         traced = client.send_task("tests.tracked", [LONG], link_error=client.signature("tests.errback"))
         header = [client.signature("tests.early", [seconds]) for seconds in (0, LONG)]

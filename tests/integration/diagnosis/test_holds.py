@@ -165,7 +165,7 @@ def test_a_backlog_that_no_default_holds_is_no_finding(shop, task, arguments, se
         worker = start(shop, *arguments, **sections)
         send(shop, task, host, 200 * CORES)
         wait_for_runs(worker, task, 20 * (1 if sections else CORES))  # which takes several times SOON
-        assert shop.scene.waiting() or inspect(shop).reserved()
+        assert worker.output.count(" succeeded in ") < 150 * CORES, "there is still a backlog"
         assert inspect(shop).vitals()["holds"] == []
     assert HOLD not in worker.output
 

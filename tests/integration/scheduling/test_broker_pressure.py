@@ -31,6 +31,7 @@ APP = "tests.support.task_modules.service_tasks:celery"
 OTHER = "tests.free.plain"
 ACCOUNTS = "abcd"
 EACH = 30  # tasks of an account
+PAST_HELD = {"prefetch_multiplier": 200}  # tasks that cannot be parked count towards the prefetch
 SUSPENDED, RESUMED = "Parking is suspended", "Parking works again"
 
 
@@ -193,12 +194,14 @@ FEATURES = {
         },
         lambda scene: len(scene.starts("a")) < EACH,
         send=send_to_broken_service,
+        worker=PAST_HELD,
         held=EACH,
         release=lambda scene: down_file(scene.journal.path, "a").unlink(),
     ),
     "pause": Feature(
         {},
         lambda scene: not scene.starts(),
+        worker=PAST_HELD,
         prepare=lambda scene: scene.control("pause_task"),
         held=EACH * len(ACCOUNTS),
         release=lambda scene: scene.control("resume_task"),

@@ -32,12 +32,12 @@ CHILDREN = 2  # of each process
 MAX_WAITING = 12  # messages in a process; Celery has eight
 HOARDING_RELEASE = "0.10.0"  # the last one whose workers take a backlog to look past it
 
-# With a number of children, the counts do not depend on the cores.
+# With a number of children, the counts do not depend on the cores. With auto, green tasks have slots besides.
 STYLES = {
     "default": ((), {}),
-    "early": (("--children", "2"), {}),
-    "late": (("--children", "2"), {"task_acks_late": True}),
-    "processes": (("--children", "4", "--processes", "2"), {}),
+    "early": (("-c", "auto", "--children", "2"), {}),
+    "late": (("-c", "auto", "--children", "2"), {"task_acks_late": True}),
+    "processes": (("-c", "auto", "--children", "4", "--processes", "2"), {}),
 }
 
 
@@ -76,7 +76,7 @@ def send_mail(scene: Scene) -> None:
 @pytest.mark.parametrize("style", ["default", "late", "processes"])
 @pytest.mark.parametrize("broker", [*BROKERS, "quorum"])
 def test_a_backlog_stays_in_its_queue_while_mails_pass_it(open_scene: OpenScene, broker: str, style: str) -> None:
-    """On RabbitMQ, the mails wait for their turn."""
+    """On RabbitMQ, the mails wait for their turn. So they do by default, when the exports have all children."""
     scene = open_scene(broker)
     lock = scene.folder / "lock"
     lock.touch()
@@ -88,7 +88,7 @@ def test_a_backlog_stays_in_its_queue_while_mails_pass_it(open_scene: OpenScene,
     wait_until(lambda: len(shares(scene)) == 2, 30, "both workers to run exports")
     lengths = []
     for _ in range(8):
-        if broker in SEARCHING:
+        if broker in SEARCHING and style != "default":
             send_mail(scene)
         for _ in range(10):
             lengths.append(scene.waiting())

@@ -271,7 +271,7 @@ def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_p
     go(browser, "worker")
     browser.wait_for(f"{text_of('running-note')}.includes('10,000, the oldest 100 are listed')")
     assert "1 busy of up to 2, 3 tasks waiting" in browser.evaluate(text_of("isolated-box"))
-    assert "it blocks" in browser.evaluate(text_of("isolated"))
+    assert "isolation = process" in browser.evaluate(text_of("isolated"))
     assert "a.b 15 14 1,200 runs failed" in " ".join(browser.evaluate(text_of("concurrency-box")).split())
 
     browser.evaluate("Object.defineProperty(document, 'hidden', {value: true})")
