@@ -150,6 +150,18 @@ def followed(signature, line="old errback", run=None):
     return end
 
 
+def linked(signature):
+    """Also wait for its links, which a prefork worker may otherwise still hold when it is stopped."""
+    result = signature.apply_async()
+
+    def end():
+        answer = describe(result)
+        describe(result.children)
+        return answer
+
+    return end
+
+
 def succeeded(result):
     """Wait for success, although an earlier run may have stored a failure."""
 
@@ -229,10 +241,10 @@ CHECKS = {
     "own Request: times out": project.has_own_request.s("times out"),
     # what a task sees
     "request": request.s(1, "two", three=[3]),
-    "request: options": request.s(1).set(
+    "request: options": lambda: linked(request.s(1).set(
         countdown=0.1, expires=3600, priority=5, headers={"mine": 1}, time_limit=20, soft_time_limit=10, shadow="shade",
         link=add.si(1), link_error=project.old_errback.s(), ignore_result=False,
-    ),
+    )),
     "request: eta": lambda: request.apply_async(eta=soon()),
     "request: eta of another zone": lambda: request.apply_async(eta=soon().astimezone(project.zone), expires=30),
     "request: retry": request.s(1, retry=True),
