@@ -37,7 +37,10 @@ def print_gain(found: Deployment, tasks: Sequence[TaskSummary], write_command: s
         console.print(f"{len(waiting)} busy task name(s) mostly wait. One core could run this many at once:")
         console.print(Group(*waiting[:MAX_EXPLAINED], indent=2))
         if fixed := [node.setup.baseline for node in found.facts.values() if node.setup and node.setup.is_fixed]:
-            console.print(f"At present, a worker process runs at most {min(fixed)} tasks at once.")
+            most = " or ".join(map(str, sorted(set(fixed))))
+            console.print(f"At present, a worker process runs at most {most} tasks at once.")
+        if unfinished := [task.name for task in tasks if task.per_core and task.is_being_examined]:
+            console.print(f"The examination of {listing(unfinished)} needs more runs, so ask again after more traffic.")
     elif too_few:
         console.print(
             f"It is too early to say what {listing(too_few)} would gain from green threads. That takes {BUSY_RUNS} "

@@ -32,7 +32,7 @@ LOGINS = {"mail": 20, "ssh": 8}  # OpenSSH refuses more than 10 at once by defau
 NO_CANDIDATE = "no task has so far been busy, mostly waited, and passed its examination or run in green threads"
 WORKERS_DIFFER = (
     "The workers differ, so one file cannot set their concurrency. To let a worker run more green tasks at once, "
-    "replace its concurrency N with min_concurrency = N and children = N"
+    "replace its -c N with --min-concurrency N"
 )
 VOUCHING = (
     "It mostly waits, and nothing against green threads was found in {runs} examined runs. That is no proof. With this "
@@ -144,7 +144,8 @@ def _for_tasks(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Prop
     for name, evidence in known_to_share(found).items():
         seen = (
             f"Its runs share state: {evidence}. If other tasks read what it stores there, keep them in child "
-            "processes too. The doctor's report says what to change in the code"
+            "processes too. The doctor's report says what to change in the code. Once you have done that, remove this "
+            "section, so that the doctor can propose the task for green threads"
         )
         yield Proposal(section_for("task", name), {"isolation": PROCESS}, seen)
     for task in tasks:

@@ -47,6 +47,10 @@ class TaskSummary:
         return 0 if self.costs is None else self.costs.runs
 
     @property
+    def is_being_examined(self) -> bool:
+        return self.facts.in_children and bool(self.facts.watched_runs) and not self.facts.is_examined
+
+    @property
     def may_run_green(self) -> bool:
         """Whether neither a finding nor the task's own setting speaks against green threads."""
         facts = self.facts

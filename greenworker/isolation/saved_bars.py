@@ -27,7 +27,14 @@ OTHER_CAUSES = {
     "leaks": "its runs have made the worker grow",
     "needs_process": "it cannot run in green threads",
 }
-CAUSES = SHARING_CAUSES | OTHER_CAUSES
+# These did not bar a task for good, so they count only as its latest verdict.
+PASSING_CAUSES = {
+    "blocks": "it has blocked the event loop",
+    "waits_in_c": "it has waited inside a C library",
+    "saturates": "its backlog needs more than one core",
+    "fails": "it has failed more often in green threads",
+}
+CAUSES = SHARING_CAUSES | OTHER_CAUSES | PASSING_CAUSES
 
 
 class Bar(NamedTuple):
@@ -108,6 +115,7 @@ def _read_bars(directory: Path) -> Iterator[Bar]:
 def _bars_in(file: Path) -> Iterator[Bar]:
     for task, newest in json.loads(file.read_bytes()).items():
         for row in newest, *newest.get("earlier", ()):
-            if row["cause"] in CAUSES:
+            is_over = row["cause"] in PASSING_CAUSES and row is not newest
+            if row["cause"] in CAUSES and not is_over:
                 finding = map(str, (row["hazard"] or ())[1:3])
                 yield Bar(task, row["cause"], str(row["detail"]), file, *finding)

@@ -260,9 +260,10 @@ class Comparison:
         # Skip a Python wrapper of the same name: ``locale.setlocale`` calls the built-in ``_locale.setlocale``.
         if frame.f_code.co_name == name and frame.f_back is not None:
             caller = frame.f_back
-        # Whoever calls these two, they change the relative paths or the random numbers of all other runs.
-        counts_in_libraries_too = name in ("chdir", "seed")
-        if counts_in_libraries_too or self._rules.project.owns(caller):
+        # Whoever calls these, they change the relative paths, the random numbers or the timeouts of all other runs.
+        counts_in_libraries_too = name in ("chdir", "seed", "alarm", "setitimer")
+        project = self._rules.project
+        if counts_in_libraries_too or project.owns(frame) or project.owns(caller):
             self._note_use(frame, PROCESS, f"{name}()")
 
     def _on_cache_call(self, frame: FrameType, cache: Any) -> None:

@@ -25,7 +25,7 @@ from greenworker.errors import GreenworkerError
 from greenworker.execution.shared_state import WORKING_DIRECTORY, SharedState
 from greenworker.isolation.children.allowance import ChildAllowance
 from greenworker.isolation.children.fork_server import ForkServer
-from greenworker.isolation.children.plan import plan_children
+from greenworker.isolation.children.plan import IDLE_AUTO, plan_children
 from greenworker.isolation.modes import FOR_PREFORK, Modes, name_ini_lines
 from greenworker.pool.base import Pool
 from greenworker.scheduling.stats import Statistics
@@ -85,11 +85,7 @@ class Isolation:
         if not self.modes.has_green_tasks:
             slots = self._plan.most
             if isinstance(settings.worker.concurrency, AutoSlots):
-                logger.warning(
-                    "concurrency = auto only lets more green tasks run at once, and no task is green, so %d run at "
-                    "once in child processes. greenworker doctor says which tasks could run green",
-                    slots,
-                )
+                logger.warning("%s", IDLE_AUTO.format(slots))
         elif self.modes.has_children and not self._is_default_green:
             slots = max(settings.worker.concurrency, self._plan.most)
         else:

@@ -40,8 +40,8 @@ def make_statistics(
     is_unused = has_fixed_concurrency(worker.app.settings) or (settings.children is not None and not is_adaptive)
     if settings.min_concurrency is not None and is_unused:
         logger.warning(
-            "[worker] min_concurrency (%s) has no effect, because concurrency, autoscale or children sets the number "
-            "of tasks at once. Remove one of them",
+            "[worker] min_concurrency (%s) has no effect, because concurrency, autoscale, children or the pool sets "
+            "the number of tasks at once. Remove one of them",
             worker.settings.origin("worker", "min_concurrency"),
         )
     baseline = worker.baseline.concurrency

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from greenworker.app.app import App
 from greenworker.app.loader import add_cwd_to_path
+from greenworker.base.resources import cpu_count
 from greenworker.catalog import guard
 from greenworker.cli.celery_flags import add_celery_flags
 from greenworker.cli.django_project import uses_django_tasks
@@ -24,7 +25,10 @@ from greenworker.cli.section_warnings import section_warnings
 from greenworker.cli.version_check import check_integrations, check_private_names
 from greenworker.errors import EXIT_CONFIG, EXIT_OK, SettingsError
 from greenworker.integrations.socketio import socketio_warnings
+from greenworker.isolation.children.plan import IDLE_AUTO, plan_children
+from greenworker.settings.baseline import has_default_concurrency, has_fixed_concurrency
 from greenworker.settings.command_line import add_arguments, settings_from, settings_warnings
+from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask
 
@@ -62,12 +66,11 @@ def run(namespace: argparse.Namespace) -> int:
         app = import_project(settings_from(namespace), namespace) if namespace.imports else None
         settings = project_settings("check-config", namespace) if app is None else app.settings
         _check_steps(settings, app)
-        if app is not None:
-            settings = _check_isolation(app)
+        settings, isolation_warnings = (settings, []) if app is None else _check_isolation(app)
     except SettingsError as error:
         print_stderr(f"{error}\n{_count(len(error.problems))}")
         return EXIT_CONFIG
-    warnings = [*settings.warnings, *settings_warnings(settings)]
+    warnings = [*settings.warnings, *settings_warnings(settings), *isolation_warnings]
     if app is not None:
         for worker_settings in settings.by_worker.values() or [settings]:
             check_private_names(worker_settings)
@@ -94,17 +97,24 @@ def _check_steps(settings: Settings, app: App | None) -> None:
         check_steps(settings, app, {} if app is None else project_steps(app))
 
 
-def _check_isolation(app: App) -> Settings:
-    """Return the settings with the pool that the worker would choose. Raise SettingsError if it would not start."""
+def _check_isolation(app: App) -> tuple[Settings, list[str]]:
+    """Return the settings with the worker's own pool and slots, and warnings. Raise SettingsError as it would."""
     from greenworker.isolation.modes import Modes  # imported lazily, like the next: only an import needs them
     from greenworker.isolation.saved_bars import check_saved_bars
 
     settings = app.settings
     modes = Modes(app)
     check_saved_bars(settings, modes)
-    if modes.has_green_tasks or not settings.origin("worker", "pool").is_default:
-        return settings
-    return replace(settings, worker=replace(settings.worker, pool=NATIVE_POOL))
+    if modes.has_green_tasks or settings.by_worker:
+        return settings, []
+    worker = settings.worker
+    if settings.origin("worker", "pool").is_default:
+        worker = replace(worker, pool=NATIVE_POOL)
+    if not has_fixed_concurrency(settings) or has_default_concurrency(settings):
+        whole = replace(settings, worker=replace(worker, processes=None))  # this command shows totals
+        worker = replace(worker, concurrency=plan_children(whole, cores=cpu_count(), is_default_green=False).most)
+    is_auto = isinstance(settings.worker.concurrency, AutoSlots)
+    return replace(settings, worker=worker), [IDLE_AUTO.format(worker.concurrency)] if is_auto else []
 
 
 def _count(problems: int) -> str:

@@ -90,6 +90,8 @@ def run(namespace: argparse.Namespace) -> int:
         doctor_report.print_findings(findings)
         if commands:
             _print_restart(namespace.write, changes, commands)
+            if any(each.seen == next_step.WORKERS_DIFFER for each in proposals):
+                Console().print(f"{next_step.WORKERS_DIFFER}.")
         elif should_write:
             _print_why_nothing_is_written(proposals)
     if found.broker is None:

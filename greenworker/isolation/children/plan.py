@@ -6,6 +6,12 @@ from greenworker.base.records import record
 from greenworker.settings.baseline import has_default_concurrency, has_fixed_concurrency
 from greenworker.settings.model import Settings
 
+IDLE_AUTO = (
+    "concurrency = auto only lets more green tasks run at once, and no task is green, so {} run at once in child "
+    "processes. In a prefork project, isolation = auto means process too. greenworker doctor says which tasks could "
+    "run green"
+)
+
 
 @record
 class ChildPlan:

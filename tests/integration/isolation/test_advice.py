@@ -20,6 +20,8 @@ FINDINGS = {
     "bill_in_thread": r"client\.key",
     "wait_under_lock": r"billing\.locks\.plain",
     "wait_under_rlock": r"billing\.locks\.reentrant",
+    "alarm": r"alarm\(\)",
+    "alarm_in_library": r"setitimer\(\)",
     "fork": FORKS,
     "hidden_pool": FORKS,
     "rare_pool": "its code uses multiprocessing.Pool",

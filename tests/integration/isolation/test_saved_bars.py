@@ -11,7 +11,7 @@ import pytest
 from greenworker.errors import EXIT_CONFIG
 from tests.support.programs import PROGRAMS, load_program
 from tests.support.scene import OpenScene, Scene
-from tests.support.worker import Worker
+from tests.support.worker import Worker, run
 
 SAVED = PROGRAMS / "defaults/verdicts.json"  # as 0.11.0 wrote it for the project beside it, with --thread-safe
 BARRED = "shop.mail"
@@ -71,8 +71,24 @@ def test_start_is_silent_if_the_task_stays_in_children_or_a_setting_decides(
 def test_other_bars_and_a_damaged_file_only_warn(scene: Scene) -> None:
     rows = json.loads(SAVED.read_text())
     forked = rows[BARRED] | {"cause": "fork", "hazard": None, "detail": ""}
-    saved_file(scene).write_text(json.dumps({BARRED: forked}))
+    blocked = forked | {"cause": "blocks"}
+    cured = forked | {"cause": "examined", "earlier": [blocked]}
+    saved_file(scene).write_text(json.dumps({BARRED: forked, "shop.convert": blocked, "shop.invoice": cured}))
     (scene.folder / "state/verdicts-00000000.json").write_text("[1, 2")
     with project(scene, "--thread-safe") as worker:
         worker.wait_for_line(f"has kept task {BARRED} in child processes, because a run has forked")
+        worker.wait_for_line("has kept task shop.convert in child processes, because it has blocked")
+        assert "shop.invoice" not in worker.output
         worker.wait_for_line("Cannot read which tasks .*verdicts-00000000.json")
+
+
+@pytest.mark.full
+def test_check_config_foresees_the_refusal_and_the_lower_concurrency(scene: Scene, monkeypatch) -> None:
+    monkeypatch.setenv("BROKER", scene.url)
+    check = ("check-config", "-A", "shop", "--import")
+    refused = run(scene.folder, *check, "--thread-safe")
+    assert refused.returncode == EXIT_CONFIG
+    assert f"[task {BARRED}]\nisolation = process" in refused.stderr
+    slower = run(scene.folder, *check, "--min-concurrency", "5")
+    assert "threads, 5 slots" in slower.stdout
+    assert "no task is green, so 5 run at once" in slower.stderr

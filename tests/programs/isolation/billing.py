@@ -5,6 +5,7 @@ import logging
 import multiprocessing
 import os
 import pty
+import signal
 import socket
 import subprocess
 import sys
@@ -187,6 +188,24 @@ def open_terminal(customer):
         os.close(descriptor)
     time.sleep(0.05)
     return os.getpid()
+
+
+@task
+def alarm(customer):
+    signal.alarm(60)
+    time.sleep(0.05)
+    signal.alarm(0)
+
+
+# Code without a file counts as a library's.
+set_timer = eval("lambda seconds: signal.setitimer(signal.ITIMER_REAL, seconds)")
+
+
+@task
+def alarm_in_library(customer):
+    set_timer(60)
+    time.sleep(0.05)
+    set_timer(0)
 
 
 @task
