@@ -89,7 +89,7 @@ def test_hidden_name(row, name, is_optional, *, installed, tmp_path, redis_url, 
         assert worker.wait(60) == EXIT_CONFIG, worker.output
         assert len(worker.output.splitlines()) == 1, worker.output
         if row.name in ("amqp", "gevent"):
-            assert f"{name}_gone" in run(tmp_path, environ, "check-config", "--import").stderr
+            assert f"{name}_gone" in run(tmp_path, environ, "check-config", "--import", "-C", "worker.ini").stderr
     else:
         client = Celery(broker=broker, backend=redis_url, set_as_current=False)
         with worker, client, Service(capacity=10).running() as host:
