@@ -121,6 +121,8 @@ class Holds:
         for stats, default in defaults.items():
             name = stats.task.name
             running = lasting[stats].running
+            if default == CHILD_COUNT:  # The gain is that of all the names that share the children.
+                running = max(running, len(self._isolation.children().pids))
             backlog = stats.waiting + depths.get(stats.queue, 0)
             if not (default and backlog and name in costs):
                 continue

@@ -150,6 +150,25 @@ def test_a_gevent_project_hears_once_of_the_flag_that_lets_more_run(shop):
         wait_until(lambda: service.peak == int(flag[1]), 60.0, state=lambda: service.peak)
 
 
+def test_tasks_that_share_the_default_children_get_the_gain_that_the_warning_names(shop):
+    def send_both(host):
+        for _ in range(100 * CORES):
+            send(shop, "shop.ask", host, 1)
+            send(shop, "shop.charge", host, 1)
+
+    service = Service(seconds=1)
+    with service.running() as host:
+        worker = start(shop, "--isolation", "process")
+        send_both(host)
+        text, fix = warning(worker)
+        gain = int(re.search(r"up to (\d+) times as fast", text)[1])
+        assert service.peak == CORES
+
+        restart(shop, worker, service, "--isolation", "process", *re.search(r"--children \d+$", fix)[0].split())
+        send_both(host)
+        wait_until(lambda: service.peak == gain * CORES, 60.0, state=lambda: service.peak)
+
+
 @pytest.mark.parametrize(
     ("task", "arguments", "sections"),
     [
