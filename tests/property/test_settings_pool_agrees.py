@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from greenworker.errors import SettingsError
 from greenworker.settings.command_line import add_arguments, parse_arguments, settings_from
-from greenworker.settings.early import find_pool
+from greenworker.settings.early import find_value
 
 pools = st.sampled_from(["gevent", "eventlet", "threads", "solo", "SOLO", " threads "])
 flags = pools.flatmap(
@@ -69,7 +69,7 @@ def test_both_find_the_same_pool(  # noqa: PLR0917 - hypothesis passes them by n
     parser = argparse.ArgumentParser()
     add_arguments(parser)
     settings = settings_from(parse_arguments(parser, line), environ)
-    assert find_pool(["worker", *line], environ) == settings.worker.pool
+    assert find_value("worker", "pool", ["worker", *line], environ) == settings.worker.pool
 
 
 def _write(folder: Path, texts: dict[str, str | None]) -> list[Path]:
@@ -90,4 +90,4 @@ def test_invalid_pool_falls_back_to_the_default(variable: str) -> None:
         expected = settings_from(parse_arguments(parser, []), environ).worker.pool
     except SettingsError:
         expected = "gevent"
-    assert find_pool([], environ) == expected
+    assert find_value("worker", "pool", [], environ) == expected
