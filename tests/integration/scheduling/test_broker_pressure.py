@@ -211,7 +211,7 @@ FEATURES = {
         {"debounce": "4s per argument account"},
         lambda scene: len(scene.starts()) == EACH,
         send=send_bursts,
-        worker={"deferred_limit": 10},
+        worker={"deferred_limit": 10, **PAST_HELD},
     ),
 }
 
