@@ -100,7 +100,7 @@ class Dispatcher:
     @property
     def deferred(self) -> int:
         """The number of requests that wait in memory for an ETA or a rate limit. The prefetch grows by it."""
-        return self._not_due + self.waiting_for_rates
+        return self._not_due + self.waiting_for_rates + self._scheduler.waiting_for_starts
 
     @property
     def moving(self) -> int:

@@ -102,6 +102,7 @@ class Scheduler:
         self._skipped = TaskStats(TaskState("", None))  # stands in for the names of requests that will not run
         self._suspended: dict[Request, Suspension] = {}
         self._claims: set[Request] = set()  # the suspended requests that have a claim to a slot
+        self.waiting_for_starts = 0  # the suspended requests whose start a rate per key has reserved
         self._answered: deque[Request] = deque()  # the requests with a claim that have been resumed
         self._is_checking = False
         self._retry_at = math.inf  # when the earliest timer that is set for a gate fires
@@ -221,7 +222,10 @@ class Scheduler:
 
     def _end_suspension(self, request: Request) -> Suspension:
         self._end_claim(request)
-        return self._suspended.pop(request)
+        suspension = self._suspended.pop(request)
+        if suspension.wait is RATE:
+            self.waiting_for_starts -= 1
+        return suspension
 
     def _end_claim(self, request: Request) -> None:
         if request in self._claims:
@@ -394,6 +398,8 @@ class Scheduler:
             return False
         wait = answer.wait if isinstance(answer, Suspend) else LOOP
         self._suspended[request] = Suspension(wait, stats, now)
+        if wait is RATE:
+            self.waiting_for_starts += 1
         self._queue.remove(request)
         self._call_soon(functools.partial(self._follow_up, request, answer))
         if isinstance(answer, Suspend) and answer.is_brief:

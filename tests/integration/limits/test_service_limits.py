@@ -472,6 +472,20 @@ def test_three_workers_enforce_rate_per_key(broker: str, tmp_path: Path, request
             speed.at_most(abs(rate / 20 - 1), 0.05, "relative error of the rate")
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
+def test_fast_rate_of_one_key_delays_no_other_key_under_celerys_prefetch(
+    broker: str, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    limit = {"rate_limit": "30/s per argument account"}
+    with open_services(tmp_path, request, broker, **{"limit tests.rate.*": limit}) as scene:
+        scene.send("rate.plain", "busy", count=400)
+        scene.send("rate.plain", "quiet")
+        scene.start("worker")
+        scene.ended("quiet", 1)
+        assert len(scene.starts("busy")) < 200
+
+
 @pytest.mark.scale
 @pytest.mark.parametrize(("broker", "keys"), [("redis", 10_000), ("rabbitmq", 1_000)])
 @pytest.mark.timeout(1_800)

@@ -184,7 +184,7 @@ FEATURES = {
     "cluster_rate": Feature(
         {"rate_limit": "30/s", "rate_scope": "cluster"},
         lambda scene: has_rate(scene.starts(), 30),
-        worker={"deferred_limit": 10},
+        worker={"deferred_limit": 10, "concurrency": 8},  # so that the rate holds the tasks back, and not the slots
     ),
     "breaker": Feature(
         {
