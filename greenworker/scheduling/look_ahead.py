@@ -291,12 +291,15 @@ class LookAhead:
         """Plan to search for what could start. The next ``room`` messages of the queue come without that."""
         starting = [row for row in rows if row.held_by is None and row.waited < HELD_AFTER]
         stuck = [row for row in rows if row.waiting and row not in starting]
-        limit = min(MAX_FOUND, free_slots - sum(row.waiting for row in starting))
+        has_rate = any(row.held_by is RATE for row in stuck)
+        wanted = free_slots
+        if has_rate and free_slots and not self._is_fixed:
+            wanted = max(free_slots, MIN_KEPT)  # Everything has to pass by search, and a few slots would stand idle.
+        limit = min(MAX_FOUND, wanted - sum(row.waiting for row in starting))
         if self._is_strict or limit <= 0 or all(row.held_by in {None, SLOT} for row in stuck):
             return
         rooms = {row.task: self._count_missing(row, room) for row in stuck}
         rooms |= {row.task: 0 for row in stuck if (row.task, row.queue) in plan.returns}  # those must come first
-        has_rate = any(row.held_by is RATE for row in stuck)
         skippable = frozenset(task for task, free in rooms.items() if has_rate and not free)
         oldest = self._now - CURSOR_TIMEOUT
         state.cursors = {names: cursor for names, cursor in state.cursors.items() if cursor.searched_at > oldest}
