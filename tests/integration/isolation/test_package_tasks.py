@@ -33,7 +33,7 @@ def site(scene: Scene, *arguments: str, **sections: Any) -> Worker:
     return scene.worker(app="settings", arguments=arguments, environ=environ, **sections)
 
 
-def most_at_once(scene: Scene, seconds: float = 0.3) -> dict[str, int]:
+def max_at_once(scene: Scene, seconds: float = 0.3) -> dict[str, int]:
     """Send a backlog of each task, and return how many runs of each have overlapped."""
     for name in PACKAGES, OWN:
         scene.send(name, seconds, count=COUNT, queue="default")
@@ -49,9 +49,9 @@ def most_at_once(scene: Scene, seconds: float = 0.3) -> dict[str, int]:
 def test_packages_task_runs_one_at_a_time_and_holds_up_no_other(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker)
     with site(scene):
-        most = most_at_once(scene)
-    assert most[PACKAGES] == 1
-    assert most[OWN] > 1
+        peaks = max_at_once(scene)
+    assert peaks[PACKAGES] == 1
+    assert peaks[OWN] > 1
     assert scene.journal.lines()[-1]["task"] == PACKAGES
 
 
@@ -60,11 +60,11 @@ def test_packages_task_runs_one_at_a_time_across_processes(open_scene: OpenScene
     scene = open_scene("redis")
     with site(scene, "--processes", "2", "-c", "4") as worker:
         worker.wait_for_line(r" ready$", count=2)
-        assert most_at_once(scene)[PACKAGES] == 1
+        assert max_at_once(scene)[PACKAGES] == 1
 
 
 @pytest.mark.full
 def test_limit_lets_packages_task_overlap(open_scene: OpenScene) -> None:
     scene = open_scene("sqlite")
     with site(scene, **{"limit search.*": {"max_running": 3}}):
-        assert most_at_once(scene, seconds=1.0)[PACKAGES] == 3
+        assert max_at_once(scene, seconds=1.0)[PACKAGES] == 3
