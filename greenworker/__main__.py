@@ -31,6 +31,7 @@ def main() -> int:
     try:
         try:
             findings = _prepare(arguments)
+            arguments = _with_celery_variables(arguments)
         except (SettingsError, UsageError, VersionError) as exc:
             sys.stderr.write(f"greenworker {arguments[0]}: {exc}\n")
             return exc.exit_code
@@ -58,6 +59,12 @@ def _enter_environment(arguments: Sequence[str]) -> None:
     enter_environment(arguments)
 
 
+def _with_celery_variables(arguments: Sequence[str]) -> list[str]:
+    from greenworker.cli.celery_variables import with_celery_variables  # imported lazily, as above
+
+    return with_celery_variables(arguments, os.environ)
+
+
 def _prepare_worker(arguments: Sequence[str]) -> tuple[PatchFinding, ...] | None:
     from greenworker.service.early_signals import block_signals, record_early_signals  # only Linux has their signals
 
@@ -74,7 +81,7 @@ def _prepare_worker(arguments: Sequence[str]) -> tuple[PatchFinding, ...] | None
     from greenworker.settings.early import is_supervised, wants_supervisor
 
     if is_supervised(os.environ) or not wants_supervisor(arguments, os.environ):
-        return _patch(arguments, agents)
+        return _patch(_with_celery_variables(["worker", *arguments])[1:], agents)
     return None
 
 

@@ -55,7 +55,7 @@ class AppImportError(AppError):
 
 
 class PatchError(GreenworkerError):
-    """Modules that must be patched were imported before patching, and ``[worker] strict`` is on."""
+    """The project patches for another pool, or it imported modules too early and ``[worker] strict`` is on."""
 
     exit_code = EXIT_CONFIG
 

@@ -80,6 +80,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
 
     acks_late = FromSettings[bool]()
     isolation = FromSettings[str]()
+    ignored_limits: frozenset[str] = frozenset()  # the time limits that the pool of a Celery project ignores
     runs_one_at_a_time = False  # in each worker, unless it has a max_running
     max_retries = FromSettings[int | None]()
     default_retry_delay = FromSettings[float]()

@@ -77,6 +77,16 @@ ROWS = (
         tested=CELERY,
     ),
     Row(
+        name="celery_retry",
+        kind=Kind.BUILT_IN,
+        change="`Task.retry` tells the worker whether the task goes on after it.",
+        reason="Only then is the retry sent at once. Otherwise it follows the run's state, and cannot overtake it.",
+        loss="A retry with `throw=False` is lost if its process dies before the task ends",
+        code="celery_compat/publishing.py",
+        tested=CELERY,
+        patches={"celery.app.task:Task": "retry"},
+    ),
+    Row(
         name="celery_pools",
         kind=Kind.BUILT_IN,
         change="Any number of tasks can share the pools of connections and producers.",

@@ -19,24 +19,26 @@ from celery.app.trace import setup_worker_optimizations
 from greenworker.app.periodic import PeriodicTask
 from greenworker.base.node_names import node_name
 from greenworker.celery_compat.client import CeleryClient
-from greenworker.celery_compat.config.queues import project_queues, with_node_name
+from greenworker.celery_compat.config.queues import project_queues, with_alias, with_node_name
 from greenworker.celery_compat.config.settings import apply_overrides, with_project
 from greenworker.celery_compat.custom_schedulers import send_beat_init
 from greenworker.celery_compat.execution import ENGINE
+from greenworker.celery_compat.logs import set_up_project_logging
 from greenworker.celery_compat.periodic_tasks import as_section, periodic_tasks
 from greenworker.celery_compat.publishing import install_producers
 from greenworker.celery_compat.results.backends import OUTAGE_TIMEOUT
 from greenworker.celery_compat.results.store import CeleryResults, check_own_backend, share_backend
-from greenworker.celery_compat.signals import WorkerSignals, set_up_project_logging
+from greenworker.celery_compat.signals import WorkerSignals
 from greenworker.celery_compat.speedups import speed_up_settings
 from greenworker.celery_compat.tasks import wrap_task
+from greenworker.celery_compat.time_limits import ignore_time_limits
 from greenworker.celery_compat.versions import reason_for_fallback
 from greenworker.integrations.apm import connect_new_relic
 from greenworker.results.store import NullResults
 from greenworker.service.template_link import ParentDuties, TemplateLink
-from greenworker.settings.celery_defaults import CELERY_DEFAULTS
 from greenworker.settings.model import Settings
 from greenworker.settings.named import PeriodicSettings
+from greenworker.signals import worker_process_init
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +51,7 @@ UNSTARTED = frozenset({states.PENDING, states.RECEIVED, states.RETRY, states.REJ
 class CeleryApp(CeleryClient):
     """An App whose tasks, queues, schedules and settings come from ``celery``."""
 
-    engine = replace(ENGINE, acked_timeout=CELERY_DEFAULTS["worker", "shutdown_timeout"].value)
+    engine = ENGINE
 
     def __init__(self, celery: Any, name: str) -> None:
         super().__init__(celery, name)
@@ -77,7 +79,7 @@ class CeleryApp(CeleryClient):
     def use_settings(self, settings: Settings) -> Settings:
         """See App.use_settings. Tasks are registered here because their options depend on the settings."""
         apply_overrides(settings, self.celery)
-        settings = super().use_settings(with_project(settings, self.celery))
+        settings = super().use_settings(with_alias(with_project(settings, self.celery), self.celery, self.node_alias))
         if self.hostname and reason_for_fallback():  # commands only read results, and report errors themselves
             check_own_backend(self.celery)
         else:
@@ -91,6 +93,7 @@ class CeleryApp(CeleryClient):
         for name, task in self.celery.tasks.items():
             if self.tasks.find(name) is None:
                 self.tasks.register(wrap_task(self, name, task))
+        ignore_time_limits(self)
 
     def begin_worker(self, settings: Settings) -> Settings:
         """See App.begin_worker. Also start sending Celery's signals, in the same order as Celery's worker."""
@@ -100,8 +103,8 @@ class CeleryApp(CeleryClient):
         worker_signals.begin(settings)  # receivers may change the project's settings
         settings = self.use_settings(settings)
         setup_worker_optimizations(self.celery, self.hostname)
-        FlaskTaskContexts().connect()
         worker_signals.connect(settings)
+        FlaskTaskContexts().connect()
         install_producers(self)
         if not reason_for_fallback():
             speed_up_settings(self.celery)
@@ -194,7 +197,7 @@ class FlaskTaskContexts:
 
     def connect(self) -> None:
         """Look for a pushed context at worker startup, after the project's own receivers have run."""
-        signals.worker_process_init.connect(self._find_app, weak=False)
+        worker_process_init.connect(self._find_app, weak=False)  # ours, which is sent with every pool
 
     def _find_app(self, **kwargs: Any) -> None:
         flask = sys.modules.get("flask")

@@ -10,6 +10,7 @@ from __future__ import annotations
 import multiprocessing.util
 import pickle
 import threading
+from contextlib import suppress
 from dataclasses import replace
 from time import monotonic
 from typing import Any, NamedTuple, cast
@@ -133,6 +134,7 @@ class CeleryHandoff(Handoff):
     def start_child(self, index: int) -> None:
         app, celery = self.app, self.app.celery
         restore_gc_threshold()
+        app.on_successor = self._send_successors
         for process in billiard.current_process(), multiprocessing.current_process():
             vars(process).update(_name=f"ForkPoolWorker-{index + 1}", _identity=(index + 1,), index=index)
         # What billiard does in a prefork child. Celery, kombu and projects reset their connection pools in these.
@@ -161,16 +163,28 @@ class CeleryHandoff(Handoff):
             returned = bounded_repr(outcome.value), type(outcome.value).__name__
             outcome = Succeeded(None)
         trace = request.trace
-        queues: list[tuple[str, Any] | None] = []
-        if links := trace.successors:
-            specs = [link.outgoing.queue for link in links]
-            queues = [None if spec is None else (spec.name, Packed(spec.kombu_queue)) for spec in specs]
-            trace.successors = tuple(replace(link, outgoing=replace(link.outgoing, queue=None)) for link in links)
-            try:
+        trace.successors, queues = _without_queues(trace.successors)
+        try:
+            if trace.successors:
                 pickle.dumps(trace.successors)
-            except Exception as exc:  # the task may have put anything into their headers
-                return handoff_failure(request, exc), None
+        except Exception as exc:  # the task may have put anything into their headers
+            return handoff_failure(request, exc), None
         return outcome, TraceReport(trace, queues, request.celery.calls if request.has_celery_request else [], returned)
+
+    def _send_successors(self, request: CeleryRequest) -> None:
+        """Give the worker a task's retry now, because prefork would have sent it, whatever becomes of this process."""
+        links, queues = _without_queues(request.trace.successors)
+        with suppress(Exception):  # ``report`` fails in the same way, and says why
+            self.send_interim(TraceReport(TraceState(successors=links), queues, [], None))
+
+
+def _without_queues(links: tuple[Link, ...]) -> tuple[tuple[Link, ...], list[tuple[str, Any] | None]]:
+    """Return the two parts of successors that TraceReport has."""
+    if not links:
+        return (), []
+    specs = [link.outgoing.queue for link in links]
+    queues = [None if spec is None else (spec.name, Packed(spec.kombu_queue)) for spec in specs]
+    return tuple(replace(link, outgoing=replace(link.outgoing, queue=None)) for link in links), queues
 
 
 def _has_own_request(request: CeleryRequest) -> bool:

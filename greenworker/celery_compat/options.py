@@ -78,7 +78,7 @@ def worker_options(settings: Settings) -> dict[str, Any]:
             value = getattr(getattr(settings, section), key)
             options[name] = list(value) if type(value) is tuple else value
     return options | {
-        "loglevel": logging.getLevelNamesMapping()[settings.log.level],
+        "loglevel": logging.getLevelNamesMapping()[settings.log.root_level],
         "without_gossip": not settings.cluster.gossip,
         "without_heartbeat": not settings.cluster.heartbeat_interval,
     }

@@ -6,7 +6,8 @@ worker, that is a ProducerProxy. Celery's client still builds the messages and s
 * A task message is published immediately, batched with others. The call returns once the broker has confirmed it.
 * A message with the running task's id (a retry or replacement) is published by the settler after the run's state is
   stored, as for a native App. Otherwise the next run could finish first and have its state overwritten, and a time
-  limit could lose the retry during an outage.
+  limit could lose the retry during an outage. But a retry with ``throw=False`` is published at once, because its task
+  goes on, and the process may die.
 * So is the next step of a late-acked task's chain on the fast path, which then shares a batch with the task's ack.
 * Events go into the worker's event buffer, which never blocks a task.
 * Everything else uses the project's own producer and is retried while the broker is unavailable. So do tasks and events
@@ -18,10 +19,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
 from dataclasses import replace
-from functools import partial
+from functools import partial, wraps
 from typing import Any
 
+from celery.app.task import Task as BaseTask
 from celery.utils.saferepr import saferepr
 from kombu.entity import Queue
 from kombu.exceptions import OperationalError
@@ -43,6 +46,8 @@ from greenworker.protocol.redaction import is_redacted
 from greenworker.settings.urls import broker_of
 
 _WORKER_FIELDS = frozenset({"type", "hostname", "pid", "clock", "utcoffset"})  # the worker adds these to every event
+THROW_POSITION = 3  # among the arguments of Task.retry
+_SENDS_AT_ONCE = ContextVar("sends_at_once", default=False)  # true inside ``retry(throw=False)``
 
 
 def install_producers(app: CeleryClient) -> None:
@@ -53,6 +58,20 @@ def install_producers(app: CeleryClient) -> None:
     app.celery.events.default_dispatcher = producers.default_dispatcher
     amqp = app.celery.amqp
     amqp.create_task_message = partial(_create_message, amqp.create_task_message)
+    BaseTask.retry = _noting_throw(BaseTask.retry)
+
+
+def _noting_throw(original: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(original)
+    def retry(self: Any, *args: Any, **options: Any) -> Any:
+        throws = args[THROW_POSITION] if len(args) > THROW_POSITION else options.get("throw", True)
+        token = _SENDS_AT_ONCE.set(not throws)
+        try:
+            return original(self, *args, **options)
+        finally:
+            _SENDS_AT_ONCE.reset(token)
+
+    return retry
 
 
 def _create_message(create: Callable[..., Any], task_id: str, name: str, *args: Any, **options: Any) -> Any:
@@ -165,9 +184,11 @@ class ProducerProxy:
             outgoing = replace(outgoing, mandatory=False)
         task_id: Any = options.get("correlation_id")
         request = own_request(task_id) or BEFORE_NEXT_STEP.get()
-        if request is not None:
+        if request is not None and not _SENDS_AT_ONCE.get():
             name = outgoing.envelope.headers.get("task", request.message.task)
             request.trace.successors = (*request.trace.successors, Link(task_id, name, outgoing))
+            if BEFORE_NEXT_STEP.get() is None:
+                self._app.on_successor(request)
             return
         try:
             outages.publish(self._app.publisher, [outgoing], self._app.outage_timeout)

@@ -130,6 +130,8 @@ class CeleryRequest(Request):
     @property
     def soft_time_limit(self) -> float | None:
         """See Request. In Celery, 0 means unset: in the message it defers to the task, and there it means no limit."""
+        if "soft_time_limit" in self.task.ignored_limits:
+            return None
         return (
             self.message.soft_time_limit or (self.task.for_runs or cache_run_options(self.task)).soft_time_limit or None
         )
@@ -137,6 +139,8 @@ class CeleryRequest(Request):
     @property
     def time_limit(self) -> float | None:
         """See ``soft_time_limit``."""
+        if "time_limit" in self.task.ignored_limits:
+            return None
         return self.message.time_limit or (self.task.for_runs or cache_run_options(self.task)).time_limit or None
 
     def result_repr(self, value: Any) -> str:

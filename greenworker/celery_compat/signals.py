@@ -1,4 +1,4 @@
-"""Sends Celery's worker and logging signals, in the same order as Celery's worker with the prefork pool.
+"""Sends Celery's worker signals, in the same order as Celery's worker. See also ``pool_signals``.
 
 Task signals are sent by Celery's own tracer and Request. The objects that receivers see are in ``worker_facades``.
 """
@@ -6,7 +6,6 @@ Task signals are sent by Celery's own tracer and Request. The objects that recei
 from __future__ import annotations
 
 import functools
-import logging
 import os
 import random
 from collections.abc import Callable
@@ -14,11 +13,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import billiard
-from celery import VERSION as CELERY_VERSION
 from celery import signals as celery_signals
-from celery.app import defaults
-from celery.app.log import TaskFormatter
-from celery.utils.log import ColorFormatter
 from kombu.message import Message
 from kombu.serialization import prepare_accept_content
 
@@ -26,16 +21,16 @@ from greenworker import signals
 from greenworker.bootsteps import ConsumerStep
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.extensions import project_steps, serve_commands, share_revokes
+from greenworker.celery_compat.logs import set_up_project_logging
 from greenworker.celery_compat.parent_signals import ParentSignals
+from greenworker.celery_compat.pool_signals import withheld_signals
 from greenworker.celery_compat.requests import CeleryRequest
 from greenworker.celery_compat.speedups import bypass_django_fixup
 from greenworker.celery_compat.worker_facades import HeartFacade, WorkerFacade
 from greenworker.errors import MalformedMessage
-from greenworker.green.backends import get_backend
 from greenworker.green.spawning import set_up_django_when_spawned
 from greenworker.protocol.compression import decompress
 from greenworker.protocol.message import Envelope
-from greenworker.service.logs import LogHandler, use_color, use_native_handler_locks
 from greenworker.service.template_link import TemplateLink
 from greenworker.settings.model import Settings
 from greenworker.worker.timer import UserCall
@@ -46,23 +41,6 @@ if TYPE_CHECKING:
 HEARTBEAT_INTERVAL = 2.0  # seconds
 
 PREFORK_POOL = "celery.concurrency.prefork:TaskPool"
-TASK_LOGGER = "celery.task"
-HIJACKED = ("celery", TASK_LOGGER, "celery.redirected")
-# Our loggers whose errors Celery's worker has too, each with the logger that it uses for them
-CELERY_LOGGERS = {
-    "greenworker.broker.dead_letters": "celery.worker.consumer.consumer",  # unknown tasks and invalid messages
-    "greenworker.broker.redis.consumer.connections": "celery.worker.consumer.consumer",
-    "greenworker.cli.run_worker": "celery.worker",
-    "greenworker.consumer.consumer": "celery.worker.consumer.consumer",
-    "greenworker.consumer.steps": "celery.worker.consumer.consumer",
-    "greenworker.consumer.strategy": "celery.worker.consumer.consumer",
-    "greenworker.control.mailbox": "celery.worker.pidbox",
-    "greenworker.worker.timer": "celery.worker",
-}
-FORMATS = (
-    ("worker_log_format", defaults.DEFAULT_PROCESS_LOG_FMT),
-    ("worker_task_log_format", defaults.DEFAULT_TASK_LOG_FMT),
-)
 
 
 class WorkerSignals:
@@ -96,9 +74,11 @@ class WorkerSignals:
         self._register_tasks()
         serve_commands(self._app.node_commands, worker)
         self._heartbeat_interval = _heartbeat_interval(settings)
+        self._withheld = withheld_signals(settings)
+        self._has_eventlet_pool = settings.celery_pool == "eventlet"
         signals.worker_init.connect(self._start, weak=False)
         signals.worker_process_init.connect(self._init_process, weak=False)
-        signals.worker_process_shutdown.connect(_process_shutdown, weak=False)
+        signals.worker_process_shutdown.connect(self._process_shutdown, weak=False)
         signals.task_unknown.connect(self._unknown, weak=False)
         signals.task_rejected.connect(self._rejected, weak=False)
         signals.worker_shutting_down.connect(self._shutting_down, weak=False)
@@ -132,11 +112,19 @@ class WorkerSignals:
         else:
             bypass_django_fixup()
             billiard.current_process().index = self._controller.process_index(self._controller.isolation.own_index)
-        random.seed()  # as billiard does: an import may have set a fixed seed
         set_up_django_when_spawned()
-        self._celery.loader.init_worker_process()
-        celery_signals.worker_process_init.send(sender=self._hostname)
+        if self._sends(celery_signals.worker_process_init):
+            random.seed()  # as billiard does: an import may have set a fixed seed
+            self._celery.loader.init_worker_process()
+            celery_signals.worker_process_init.send(sender=self._hostname)
         self._register_tasks()  # a child has to know those that boot steps have imported
+
+    def _process_shutdown(self, sender: str, pid: int, exitcode: int, **kwargs: Any) -> None:
+        if self._sends(celery_signals.worker_process_shutdown):
+            celery_signals.worker_process_shutdown.send(sender=sender, pid=pid, exitcode=exitcode)
+
+    def _sends(self, signal: Any) -> bool:
+        return os.getpid() != self._worker.pid or signal not in self._withheld
 
     def ready(self) -> None:
         """Send worker_ready. Called on the first connection, just before consuming starts.
@@ -146,6 +134,8 @@ class WorkerSignals:
         """
         consumer = self._worker.consumer
         self._register_tasks()  # boot steps may have imported more tasks
+        if self._has_eventlet_pool:
+            celery_signals.eventlet_pool_started.send(sender=self._worker.pool)
         for queue in self._added_queues:
             consumer.add_task_queue(queue)
         if self._link is None:
@@ -194,6 +184,8 @@ class WorkerSignals:
         return message
 
     def _shutdown(self, **kwargs: Any) -> None:
+        if self._has_eventlet_pool:
+            celery_signals.eventlet_pool_postshutdown.send(sender=self._worker.pool)
         self._celery.loader.shutdown_worker()
         if not self._handover.pending:  # otherwise it would undo the worker_ready of the previous process
             celery_signals.worker_shutdown.send(sender=self._worker)
@@ -202,10 +194,8 @@ class WorkerSignals:
         worker_goes_on = self._link is not None and self._handover.replaced
         if not (self._handover.pending or worker_goes_on):
             celery_signals.worker_shutting_down.send(sender=sender, sig=sig, how=how, exitcode=exitcode)
-
-
-def _process_shutdown(sender: str, pid: int, exitcode: int, **kwargs: Any) -> None:
-    celery_signals.worker_process_shutdown.send(sender=sender, pid=pid, exitcode=exitcode)
+        if self._has_eventlet_pool and how == "Warm":
+            celery_signals.eventlet_pool_preshutdown.send(sender=self._worker.pool)
 
 
 def _heartbeat_interval(settings: Settings) -> float:
@@ -256,117 +246,3 @@ def on_receiver_connected(signal: Any, call: Callable[[], Any]) -> None:
     signal.connect = connecting
     if signal.receivers:
         call()
-
-
-# --- logging
-
-
-def set_up_project_logging(celery: Any, settings: Settings, *, has_pool: bool = True) -> None:
-    """Set up logging and send setup_logging, after_setup_logger and after_setup_task_logger.
-
-    No log record is duplicated or lost, whatever the project does with the handlers. As in Celery, loggers from
-    ``get_task_logger`` have their own handlers and do not propagate to the root logger. Exceptions from
-    setup_logging receivers are re-raised if Celery would do so. Before 5.7, it ignores them.
-    """
-    handler = logging.lastResort
-    if not isinstance(handler, LogHandler):  # the worker is embedded in a program that configures logging itself
-        return
-    root = logging.getLogger()
-    root.removeHandler(handler)  # it would duplicate the project's handlers, and as lastResort it still prints the rest
-    level = logging.getLevelNamesMapping()[settings.log.level]
-    signal_args = {"loglevel": level, "logfile": settings.log.file, "colorize": use_color(settings.log, handler.stream)}
-    formats = celery.conf.worker_log_format, celery.conf.worker_task_log_format
-    if celery_signals.setup_logging.has_listeners(None):
-        for _, response in celery_signals.setup_logging.send(sender=None, format=formats[0], **signal_args):
-            if isinstance(response, Exception) and CELERY_VERSION >= (5, 7):
-                raise response
-            if isinstance(response, Exception):
-                root.error("A receiver of setup_logging has failed; going on, as Celery does", exc_info=response)
-        if not _has_handlers(root):
-            handler.addFilter(UnhandledRecords())
-            root.addHandler(handler)
-    else:
-        _set_up_root(celery, settings, handler)
-        celery_signals.after_setup_logger.send(sender=None, logger=root, format=formats[0], **signal_args)
-        tasks = _set_up_tasks(celery, settings, handler.clone())
-        celery_signals.after_setup_task_logger.send(sender=None, logger=tasks, format=formats[1], **signal_args)
-        if celery.conf.worker_redirect_stdouts:
-            celery.log.redirect_stdouts(celery.conf.worker_redirect_stdouts_level)
-    celery.log.already_setup = True  # otherwise a task that calls app.log.setup would add handlers
-    logging.captureWarnings(True)
-    for name in CELERY_LOGGERS:
-        logging.getLogger(name).addFilter(_route_error)
-    outcomes, tasks_level = logging.getLogger("celery.app.trace"), logging.getLevelNamesMapping()[settings.log.tasks]
-    if not outcomes.isEnabledFor(tasks_level) and outcomes.isEnabledFor(logging.INFO):
-        outcomes.setLevel(logging.WARNING)  # Celery logs them at INFO
-    if has_pool:
-        use_native_handler_locks(get_backend(settings.worker.pool))
-
-
-class UnhandledRecords(logging.Filter):
-    """A filter for a root handler that only passes records that no other handler receives.
-
-    Receivers of setup_logging are often no-ops that just stop Celery from changing the existing setup, if there is any.
-    """
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        return not _is_handled_below_root(record.name) and _celery_logger_for(record) is None
-
-
-def _route_error(record: logging.LogRecord) -> bool:
-    """Give an error to the project's handlers for Celery's logger, if any. Return whether it takes its usual way."""
-    logger = _celery_logger_for(record)
-    if logger is None:
-        return True
-    logger.handle(record)  # it propagates from there, as in Celery
-    return _is_handled_below_root(record.name)
-
-
-def _celery_logger_for(record: logging.LogRecord) -> logging.Logger | None:
-    name = CELERY_LOGGERS.get(record.name)
-    if name is None or record.levelno < logging.ERROR or not _is_handled_below_root(name):
-        return None
-    return logging.getLogger(name)
-
-
-def _is_handled_below_root(name: str) -> bool:
-    logger: logging.Logger | None = logging.getLogger(name)
-    while logger is not None and logger is not logging.root:
-        if _has_handlers(logger):
-            return True
-        logger = logger.parent
-    return False
-
-
-def _set_up_root(celery: Any, settings: Settings, handler: LogHandler) -> None:
-    root = logging.getLogger()
-    if celery.conf.worker_hijack_root_logger:
-        root.handlers.clear()
-        for name in HIJACKED:
-            logging.getLogger(name).handlers.clear()
-    if not _has_handlers(root):
-        _apply_format(celery, settings, handler, ColorFormatter, "worker_log")
-        root.addHandler(handler)
-    root.setLevel(settings.log.level)
-
-
-def _set_up_tasks(celery: Any, settings: Settings, handler: LogHandler) -> logging.Logger:
-    tasks = logging.getLogger(TASK_LOGGER)
-    if not _has_handlers(tasks):
-        _apply_format(celery, settings, handler, TaskFormatter, "worker_task_log")
-        tasks.addHandler(handler)
-    tasks.setLevel(settings.log.level)
-    tasks.propagate = False
-    return tasks
-
-
-def _has_handlers(logger: logging.Logger) -> bool:
-    return any(not isinstance(handler, logging.NullHandler) for handler in logger.handlers)
-
-
-def _apply_format(celery: Any, settings: Settings, handler: LogHandler, formatter: Any, prefix: str) -> None:
-    """Use the project's log formats if it has customized either one, unless ``[log] format`` is set."""
-    if settings.origin("log", "format").is_default and any(celery.conf[name] != default for name, default in FORMATS):
-        instance = formatter(celery.conf[f"{prefix}_format"], use_color=use_color(settings.log, handler.stream))
-        instance.datefmt = celery.conf.get(f"{prefix}_datefmt")  # new in Celery 5.7
-        handler.setFormatter(instance)

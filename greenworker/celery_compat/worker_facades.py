@@ -15,6 +15,7 @@ from concurrent.futures import Future
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
+from celery.concurrency import ALIASES
 from celery.worker import state
 from kombu.common import PREFETCH_COUNT_MAX
 
@@ -23,6 +24,7 @@ from greenworker.celery_compat.options import worker_options
 from greenworker.consumer.consumer import Consumer
 from greenworker.control.command_table import COMMANDS
 from greenworker.settings.model import Settings
+from greenworker.settings.worker import POOLS
 from greenworker.worker.timer import UserCall, UserTimer
 
 if TYPE_CHECKING:
@@ -105,9 +107,11 @@ class WorkerFacade(Facade):
     def use(self, settings: Settings) -> None:
         """Update the attributes that mirror ``settings``."""
         self.concurrency = settings.worker.slots.maximum
-        self.loglevel = logging.getLevelNamesMapping()[settings.log.level]
+        self.loglevel = logging.getLevelNamesMapping()[settings.log.root_level]
         self.prefetch_multiplier = settings.worker.prefetch_multiplier
         self.task_events = settings.events.tasks
+        if settings.celery_pool in POOLS:
+            self.pool_cls = ALIASES[settings.celery_pool]
 
     def after_fork(self, hostname: str) -> None:
         """Become the node ``hostname``."""

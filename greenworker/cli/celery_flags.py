@@ -26,6 +26,12 @@ _IGNORED_SWITCHES = {
     ("--without-mingle",): "revoked tasks are always synchronized, and this does not delay a worker that is alone",
 }
 _IGNORED_BEAT_SWITCHES = {("--enable-remote-control",): "beat does not answer pings; beat --list shows what it sends"}
+# What Celery's command accepts in place of --config and --loader, each with the variable that its app reads
+_PROJECT_VARIABLES = {
+    "CELERY_CONFIG": "CELERY_CONFIG_MODULE",
+    "CONFIG_MODULE": "CELERY_CONFIG_MODULE",
+    "LOADER": "CELERY_LOADER",
+}
 _DESCRIPTION = "These work as in Celery. The following are accepted but have no effect: {}."
 
 
@@ -83,6 +89,9 @@ def apply_global_options(namespace: argparse.Namespace) -> None:
 
     If the directory is invalid, raise UsageError for the flag, and SettingsError for the setting.
     """
+    for name, variable in _PROJECT_VARIABLES.items():
+        if os.environ.get(name):
+            os.environ[variable] = os.environ[name]
     if namespace.skip_checks:
         os.environ["CELERY_SKIP_CHECKS"] = "true"
     if namespace.loader:
@@ -94,6 +103,8 @@ def apply_global_options(namespace: argparse.Namespace) -> None:
             _change_directory(directory, "[worker] directory")
         except UsageError as exc:
             raise SettingsError([str(exc)]) from None
+    elif directory := os.environ.get("CELERY_WORKDIR"):
+        _change_directory(directory, "CELERY_WORKDIR")
 
 
 def _change_directory(directory: str, source: str) -> None:

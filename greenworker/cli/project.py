@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import functools
 import importlib
+import logging
 import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
@@ -16,14 +17,18 @@ from typing import Any, cast
 from greenworker.app.app import App
 from greenworker.app.loader import is_django_settings, load_app
 from greenworker.base.platforms import IS_LINUX
+from greenworker.cli.celery_variables import APPLY_VARIABLE, flags_from_variables
 from greenworker.cli.django_project import django_app, settings_module, uses_django_tasks
 from greenworker.cli.output import warn, warn_about_settings
 from greenworker.errors import AppError, AppImportError, SettingsError
+from greenworker.service.logs import log_info_from
 from greenworker.settings.command_line import BROKER_SETTINGS, ExtraArguments, config_files, settings_from
 from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.model import Settings, SettingsWarning
 from greenworker.settings.overridden import dropped_queues
 from greenworker.settings.worker import WorkerSettings
+
+logger = logging.getLogger(__name__)
 
 OLDEST_DJANGO = (4, 1)  # added connections.all(initialized_only=True)
 # The settings listed in the help of commands that talk to running nodes
@@ -32,14 +37,17 @@ SHOWN_WITH_QUEUES = ("worker.app", "worker.queues", "worker.exclude_queues", *BR
 
 
 def find_app_name(settings: Settings) -> str | None:
-    """Return ``[worker] app``, or else the settings module if this is a Django project."""
-    return settings.worker.app or settings_module()
+    """Return ``[worker] app``, or else the settings module if this is a Django project, or Celery's variable."""
+    if settings.worker.app:
+        return settings.worker.app
+    celery_app, django_settings = os.environ.get("CELERY_APP"), settings_module()
+    return celery_app if celery_app and not uses_django_tasks(django_settings) else django_settings
 
 
 def app_name(settings: Settings) -> str:
     """Like ``find_app_name``, but raise SettingsError instead of returning None."""
-    name = find_app_name(settings)
-    if name is None:
+    name = find_app_name(settings) or os.environ.get("APP")  # which Celery's command also reads
+    if not name:
         raise SettingsError(["[worker] app: expected module:attribute such as shop.tasks:app (-A), got nothing"])
     return name
 
@@ -136,14 +144,38 @@ def project_as_ini(app: App) -> tuple[Settings, Sequence[tuple[str, str]]]:
     return ini.for_ini(cast(Any, app))
 
 
+def needs_celery_variables(app: App, command: str) -> bool:
+    """Return whether ``command`` has to start again, with APPLY_VARIABLE, and log why. See ``celery_variables``."""
+    if _celery(app) is None or APPLY_VARIABLE in os.environ:
+        return False
+    variables = flags_from_variables([command, *sys.argv[1:]], os.environ)
+    if variables:
+        logger.info("Importing the project again, with the flags that these variables set: %s", ", ".join(variables))
+    return bool(variables)
+
+
+def log_own_info(app: App) -> None:
+    """Have an App's worker or beat log its own INFO lines, and those of the project. A Celery project has Celery's."""
+    if _celery(app) is None:
+        tasks = (task for task in app.tasks.values() if not task.runs_one_at_a_time)  # which are those of libraries
+        functions = (getattr(task.declared_function, "func", task.declared_function) for task in tasks)  # a partial's
+        packages = {str(function.__module__).partition(".")[0] for function in functions}
+        log_info_from(app.settings.log, {"greenworker", *packages})
+
+
 def start_notes(app: App, settings: Settings) -> Iterable[str]:
     """Return the startup warnings for a Celery project. A native App has none."""
     celery = _celery(app)
     if celery is None:
         return ()
-    from greenworker.celery_compat.config import report  # imports Celery
+    from greenworker.celery_compat import pool_signals, time_limits  # these import Celery
+    from greenworker.celery_compat.config import report
 
-    return report.startup_notes(settings, celery)
+    return (
+        *report.startup_notes(settings, celery),
+        *pool_signals.describe_withheld(app),
+        *time_limits.describe_ignored(app),
+    )
 
 
 def default_queue_warnings(app: App) -> Iterable[SettingsWarning]:

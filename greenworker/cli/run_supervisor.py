@@ -20,6 +20,7 @@ from greenworker.cli.output import announce
 from greenworker.cli.process import STARTED_VARIABLE, Invocation, node_path, pid_file, prepare, set_up_logging
 from greenworker.errors import EXIT_OK, StateFolderError, UsageError
 from greenworker.green.backends import get_backend
+from greenworker.service.logs import log_info_from
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
 from greenworker.settings.command_line import (
@@ -48,6 +49,7 @@ def run(namespace: argparse.Namespace) -> int:
     name = node_name(settings.worker.name, socket.gethostname())
     with pid_file(namespace.pidfile and node_path(namespace.pidfile, name)), name_locks(settings, name):
         set_up_logging(settings.log, get_backend("threads"), name)  # nothing is patched here
+        log_info_from(settings.log, ["greenworker"])
         count = _process_count(settings)  # None: a single worker, which prints all this itself
         if count is not None:
             for flag, reason in ignored_flags(namespace).items():

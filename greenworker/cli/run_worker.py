@@ -21,6 +21,7 @@ from greenworker.base.units import format_duration
 from greenworker.broker.delivery import QueueSpec
 from greenworker.celery_compat.import_hook import replace_build_tracer
 from greenworker.cli.celery_flags import ignored_flags
+from greenworker.cli.celery_variables import APPLY_VARIABLE
 from greenworker.cli.detach import DETACHED_VARIABLE, close_report, detached_output, finish_detaching, report_loaded
 from greenworker.cli.output import announce
 from greenworker.cli.pool_choice import GREEN_POOL, NATIVE_POOL, POOL_VARIABLE
@@ -39,6 +40,8 @@ from greenworker.cli.project import (
     default_queue_warnings,
     import_included,
     load_project,
+    log_own_info,
+    needs_celery_variables,
     project_steps,
     start_notes,
     with_app_config_file,
@@ -47,6 +50,7 @@ from greenworker.cli.version_check import check_private_names
 from greenworker.consumer.control import NameTakenError
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, GreenworkerError, SettingsError, StateFolderError
 from greenworker.green.backends import get_backend, is_patched
+from greenworker.green.other_patches import refuse_other_patches
 from greenworker.green.patching import PatchFinding, blocking_drivers, check, prepared_pool
 from greenworker.green.unpatching import is_patched_by_project
 from greenworker.integrations.registry import registry
@@ -234,8 +238,6 @@ def _import_project(namespace: argparse.Namespace, node_name: NodeName, invocati
     settings = node_name.settings
     backend = get_backend(settings.worker.pool)
     set_up_logging(settings.log, backend, node_name.name)
-    for flag, reason in ignored_flags(namespace).items():
-        logger.warning("%s has no effect here: %s", flag, reason)
     try:
         app = _load(settings, namespace.extra)
     except AppError as exc:
@@ -252,6 +254,9 @@ def _import_project(namespace: argparse.Namespace, node_name: NodeName, invocati
         # It may also make this process a supervisor, which must not hold on to the name of its worker.
         kept_name = node_name.exec_environ() if is_supervised(invocation.environ) else {}
         invocation.reexec({**kept_name, CONFIG_VARIABLE: file})
+        return None
+    if needs_celery_variables(app, "worker"):
+        invocation.reexec({**node_name.exec_environ(), APPLY_VARIABLE: "yes"})
         return None
     use_native_handler_locks(backend)
     return LoadedProject(app)
@@ -270,6 +275,7 @@ def _begin_worker(
         if fork := preload.serve_import(app):
             raise Forked(project._replace(is_fork=True), fork.environ)
     project = project._replace(begun=app.begin_worker(node_name.settings))
+    log_own_info(app)
     modes = Modes(app)
     if pool := _better_pool(app.settings, modes, had_wrong_pool=had_wrong_pool):
         requests = {} if preload is None else preload.exec_environ()
@@ -283,7 +289,11 @@ def _begin_worker(
 def _better_pool(settings: Settings, modes: Modes, *, had_wrong_pool: bool) -> str | None:
     """Return the pool with which to start again, if any. See ``pool_choice``."""
     if not settings.origin("worker", "pool").is_default:
-        return None
+        if settings.worker.pool == prepared_pool():
+            return None
+        origin = settings.origin("worker", "pool")
+        logger.info("Importing the project again, for the pool %s (%s)", settings.worker.pool, origin)
+        return settings.worker.pool
     if settings.worker.pool == NATIVE_POOL:
         if not (modes.has_green_tasks or is_patched()):
             return None
@@ -340,6 +350,7 @@ def _run(
         _purge(settings, controller.queues.values())
     invocation.environ[STARTED_VARIABLE] = "yes"
     for text in (
+        *(f"{flag} has no effect here: {reason}" for flag, reason in ignored_flags(namespace).items()),
         *start_notes(app, app.settings),
         *settings_warnings(settings),
         *library_warnings,
@@ -390,6 +401,7 @@ def _load(settings: Settings, extra: ExtraArguments) -> App:
     if settings.worker.reuse_connections:
         registry.reuse_connections(settings.worker.pool)
     replace_build_tracer()
+    refuse_other_patches(prepared_pool())
     app = load_project(app_name(settings), extra)
     import_included(settings)
     return app

@@ -218,6 +218,11 @@ def time_limit(
     nodes, they also apply to greenworker nodes that start later.
     """
     node.task_limits.set_time(task_name, soft, hard)
+    given = {"soft_time_limit": soft, "time_limit": hard}
+    ignored = sorted(limit for limit in node.app.tasks[task_name].ignored_limits if given[limit])
+    if ignored:
+        pool = node.settings.celery_pool
+        return {"ok": f"time limits set, but as in Celery, the {pool} pool ignores {' and '.join(ignored)}"}
     return {"ok": "time limits set successfully"}
 
 

@@ -1,4 +1,4 @@
-"""Notices late-acked runs that last longer than ``[worker] shutdown_timeout``, before a deployment cuts one off."""
+"""Notices late-acked runs that last longer than a shutdown may wait, before a deployment cuts one off."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from greenworker.control.node import Node
 from greenworker.diagnosis.stuck import describe_long_run
 from greenworker.diagnosis.vitals import LongRun
 from greenworker.execution.request import Stage
+from greenworker.settings.shutdown import unattended_timeouts
 
 logger = logging.getLogger(__name__)
 
@@ -26,7 +27,7 @@ class LongRuns:
     def check(self, finished: Mapping[str, float]) -> list[LongRun]:
         """Check the running tasks, and the seconds of ``finished`` runs by name. Return the long runs so far."""
         node = self._node
-        timeout = node.settings.worker.shutdown_timeout
+        timeout = unattended_timeouts(node.settings).late
         now = time.monotonic()
         running = [(request.name, now - request.started_at) for request in node.ledger.at(Stage.RUNNING)]
         for name, seconds in (*finished.items(), *running):

@@ -49,8 +49,9 @@ class TaskLog(Middleware):
 
     received_logger = logger
 
-    def __init__(self, level: int) -> None:
+    def __init__(self, level: int, *, shows_values: bool = True) -> None:
         self._level = level
+        self._shows_values = shows_values  # that tasks return
         self.level_enabled = self.received_logger.isEnabledFor(level)
 
     @property
@@ -66,7 +67,7 @@ class TaskLog(Middleware):
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
         level = self._level_of(outcome)
         if level is not None:
-            self._log(level, "Task %s %s", request, describe(request, outcome))
+            self._log(level, "Task %s %s", request, describe(request, outcome, shows_value=self._shows_values))
 
     @staticmethod
     def _log(level: int, template: str, request: Request, *more: str) -> None:
@@ -85,12 +86,12 @@ class TaskLog(Middleware):
         return self._level if self.level_enabled else None
 
 
-def describe(request: Request, outcome: Outcome) -> str:
+def describe(request: Request, outcome: Outcome, *, shows_value: bool = True) -> str:
     """Describe the outcome, as the rest of a sentence that begins with the task's name."""
     text: str
     match outcome:
         case Succeeded(value):
-            text = f"succeeded in {request.runtime:.3f}s: {bounded_repr(value)}"
+            text = f"succeeded in {request.runtime:.3f}s" + (f": {bounded_repr(value)}" if shows_value else "")
         case Failed(exc, _, True):
             text = f"raised expected {type(exc).__name__}: {shorten(safe_str(exc))}"
         case Failed(exc, traceback):

@@ -39,6 +39,7 @@ if sys.platform != "win32":
 logger = logging.getLogger(__name__)
 
 FAMILY_VARIABLE = "_GREENWORKER_FAMILY"  # environment variable: an id shared by all workers of one supervisor
+UNATTENDED_VARIABLE = "_GREENWORKER_UNATTENDED"  # set if systemd would wait for the supervisor's stop indefinitely
 # Environment variables that ask for a template: see worker/process/template
 IMPORT_TEMPLATE_VARIABLE = "_GREENWORKER_IMPORT_TEMPLATE"
 WORKER_TEMPLATE_VARIABLE = "_GREENWORKER_WORKER_TEMPLATE"
@@ -81,6 +82,7 @@ class Report:
     is_disconnected: bool = False  # from its broker
     standby: bool = False  # see service/handover
     broadcast_shutdown: bool = False  # the remote shutdown was addressed to all nodes
+    may_block: bool = False  # it is not to be killed for blocking its event loop
     reload_failed: bool = False  # the latest one; never within MIN_RELOAD_TIME of its request
 
     @property

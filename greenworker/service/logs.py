@@ -12,7 +12,7 @@ import re
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from json.encoder import encode_basestring as json_string
 from pathlib import Path
 from types import FunctionType
@@ -26,6 +26,8 @@ from greenworker.settings.model import LogSettings
 
 COLORS = {logging.WARNING: "\033[33m", logging.ERROR: "\033[31m", logging.CRITICAL: "\033[1;31m"}
 OWN_LOGGERS = ("greenworker", "celery")  # including their children
+# They tell of starts and stops, and so log at INFO unless a level is set.
+LIFECYCLE_LOGGERS = ("greenworker.cli", "greenworker.supervisor", "greenworker.worker.controller")
 OUTCOME_LOGGER = "celery.app.trace"
 RESET = "\033[0m"
 MAX_MESSAGE_CHARS = 1_000_000
@@ -242,7 +244,7 @@ class TextFormatter(_Formatter):
         self._color = color
 
     def format(self, record: logging.LogRecord) -> str:
-        at = f"{_local_time(int(record.created))}.{int(record.created % 1 * 1000):03}"
+        at = f"{local_time(int(record.created))}.{int(record.created % 1 * 1000):03}"
         message = self.message_of(record)
         if record.exc_info:
             message += f"\n{self.formatException(record.exc_info)}"
@@ -306,7 +308,8 @@ def _json_value(value: Any) -> str:
 
 
 @functools.lru_cache(1)
-def _local_time(second: int) -> str:
+def local_time(second: int) -> str:
+    """Return the date and time of a Unix time, as text logs show them."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(second))
 
 
@@ -329,6 +332,9 @@ class RoutineRecord:
 
     def getMessage(self) -> str:  # noqa: N802 - logging's name
         return self.msg
+
+
+ROUTINE_FORMATTERS: set[type[logging.Formatter]] = {JsonFormatter, TextFormatter}  # they can format a RoutineRecord
 
 
 def log_routine_line(logger: logging.Logger, level: int, text: str, task_name: str, task_id: str) -> bool:
@@ -361,7 +367,7 @@ def _only_handler(logger: logging.Logger) -> LogHandler | None:
     if logger.parent is not None or len(logger.handlers) != 1:
         return None
     handler = logger.handlers[0]
-    if type(handler) is not LogHandler or type(handler.formatter) not in (JsonFormatter, TextFormatter):
+    if type(handler) is not LogHandler or type(handler.formatter) not in ROUTINE_FORMATTERS:
         return None
     return handler if len(handler.filters) == 1 and type(handler.filters[0]) is TaskFilter else None
 
@@ -456,6 +462,18 @@ def set_up(settings: LogSettings, backend: Backend, stream: TextIO | None = None
     root = logging.getLogger()
     root.handlers[:] = [handler]
     logging.lastResort = handler
-    root.setLevel(settings.level)
+    root.setLevel(settings.root_level)
+    for name in LIFECYCLE_LOGGERS:
+        logging.getLogger(name).setLevel(logging.NOTSET if settings.level else logging.INFO)
     for chatty in ("amqp", "kombu", "asyncio"):
         logging.getLogger(chatty).setLevel(max(logging.WARNING, root.level))
+
+
+def log_info_from(settings: LogSettings, packages: Iterable[str]) -> None:
+    """Log the INFO lines of these packages too, unless the operator or the project has chosen their level."""
+    root = logging.getLogger()
+    if settings.level is not None or logging.lastResort not in root.handlers or root.level != logging.WARNING:
+        return
+    for logger in map(logging.getLogger, packages):
+        if logger.level == logging.NOTSET:
+            logger.setLevel(logging.INFO)

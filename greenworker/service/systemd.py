@@ -20,7 +20,7 @@ from greenworker.green.stacks import run_with_restart_native
 from greenworker.service.ipc import REPORT_INTERVAL, Report
 
 SOCKET_VARIABLE = "NOTIFY_SOCKET"
-# Seconds by which systemd's stop timeout is extended, every second. [worker] shutdown_timeout bounds the shutdown.
+# Seconds by which systemd's stop timeout is extended, every second. The worker bounds the shutdown itself.
 STOP_TIMEOUT_EXTENSION = 30.0
 # Seconds after which a worker that has its project, but no broker, counts as started. The boot waits for that.
 BROKER_TIMEOUT = 5.0

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from greenworker.base import units
 from greenworker.base.records import record
 from greenworker.settings.model import Origin
 from greenworker.settings.named import AUTO
@@ -29,10 +28,8 @@ CELERY_DEFAULTS: Mapping[tuple[str, str], CeleryDefault] = {
     # The project's tasks and services have only been tried at Celery's concurrency.
     ("worker", "concurrency"): CeleryDefault(wording="one per core"),
     ("worker", "queues"): CeleryDefault(wording="the project's task_queues, or else its task_default_queue"),
-    # Celery's shutdown waits for these tasks indefinitely, and they are lost if they do not finish.
-    ("worker", "shutdown_timeout"): CeleryDefault(
-        units.HOUR, "the same, but {} for tasks that were acknowledged early"
-    ),
+    # Celery's shutdown waits indefinitely. See settings/shutdown.
+    ("worker", "shutdown_timeout"): CeleryDefault(wording="no limit"),
     # Celery's processes and threads last from one task to the next, and its green threads do not.
     ("worker", "keep_context"): CeleryDefault(True, "{}, unless the gevent or eventlet pool is named"),
     # Celery's workers accept nesting deeper than our default.
@@ -43,6 +40,10 @@ CELERY_DEFAULTS: Mapping[tuple[str, str], CeleryDefault] = {
     ("task", "isolation"): CeleryDefault(
         AUTO, "{}, or process with -c 1 or max_tasks_per_child = 1, unless a pool other than prefork is named"
     ),
+    # An exit would lose every running task, where Celery's green pools wait for the one that blocks.
+    ("guardian", "hang_after"): CeleryDefault(wording="the same, but no limit if the gevent or eventlet pool is named"),
     ("broker", "url"): CeleryDefault(wording="the project's broker_url, or else RabbitMQ on localhost"),
     ("results", "url"): CeleryDefault(wording="the project's result_backend, or else none"),
+    ("log", "level"): CeleryDefault(wording="WARNING"),
+    ("log", "format"): CeleryDefault(wording="the project's worker_log_format and worker_task_log_format"),
 }

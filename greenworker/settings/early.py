@@ -68,6 +68,14 @@ def find_entries(section: str, key: str, argv: Sequence[str], environ: Mapping[s
     return values
 
 
+def is_given(row: SettingRow, argv: Sequence[str], environ: Mapping[str, str]) -> bool:
+    """Return whether a flag, a variable or a file sets this setting."""
+    try:
+        return any(map(str.strip, _raw_values(row, argv, environ)))
+    except argparse.ArgumentError:  # as in ``find_value``
+        return True
+
+
 def names_pool(argv: Sequence[str], environ: Mapping[str, str]) -> bool:
     """Return whether the operator has chosen a pool."""
     return bool(_value(_POOL, argv, environ, default=""))

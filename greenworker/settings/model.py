@@ -117,6 +117,13 @@ class TaskSettings:
         flags=("--soft-time-limit",),
         default_note="no limit",
     )
+    enforce_time_limits: bool | None = optional(
+        Boolean(),
+        "Apply a Celery project's time limits even where the pool that is named ignores them in Celery: the soft limit "
+        "with gevent, and both with eventlet. With no, the start does not name them. Limits in [task PATTERN] and in "
+        "child processes always apply.",
+        default_note="as in Celery",
+    )
     max_retries: int = setting(
         3,
         Integer(0, 1_000_000),
@@ -455,12 +462,15 @@ class HttpSettings:
 class LogSettings:
     """Logging."""
 
-    level: str = setting("INFO", Choice(LEVELS), "Minimum level to log.", flags=("-l", "--loglevel"))
+    level: str | None = optional(
+        Choice(LEVELS),
+        "Minimum level to log. With INFO, the log has the return values of tasks and the lines of libraries, which "
+        "may contain secrets. The worker's start and stop are logged even if this is not set.",
+        flags=("-l", "--loglevel"),
+        default_note="INFO for greenworker and the packages of your tasks, without return values; otherwise WARNING",
+    )
     format: str = setting(
-        "auto",
-        Choice(("text", "json", "auto")),
-        "Log format. auto means text on a terminal and json otherwise. If this is not set, a Celery project that has "
-        "changed worker_log_format or worker_task_log_format gets those formats.",
+        "auto", Choice(("text", "json", "auto")), "Log format. auto means text on a terminal and json otherwise."
     )
     tasks: str = setting(
         "INFO", Choice(LEVELS), "Level of the two lines logged for each task, when it is received and when it finishes."
@@ -478,6 +488,11 @@ class LogSettings:
         flags=("--logfile",),
         default_note="standard error",
     )
+
+    @property
+    def root_level(self) -> str:
+        """The level of the loggers that have none of their own."""
+        return self.level or "WARNING"
 
 
 def _empty_mapping() -> Mapping[Any, Any]:

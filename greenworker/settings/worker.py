@@ -247,7 +247,12 @@ class WorkerSettings:
         flags=("-n", "--name", "--hostname"),
     )
     shutdown_timeout: float = setting(
-        60.0, Duration(), "How long a warm shutdown waits for running tasks before requeuing them."
+        60.0,
+        Duration(),
+        "How long a warm shutdown waits for running tasks. After that, late-acked tasks are requeued, and early-acked "
+        "ones are lost. Where the default has no limit and nobody else would end the wait, as under the systemd unit "
+        "or at a reload, it is an hour. See docs/how-to/deployment.md.",
+        default_note="1m for late-acked tasks, and no limit for early-acked ones",
     )
     prefetch_multiplier: float = setting(
         2.0,
@@ -289,6 +294,13 @@ class WorkerSettings:
         "Keep context variables and threading.local values from task to task in each slot, as a thread pool does, so "
         "that clients cached in them are reused. Most idle slots give them up after about a minute. Needs "
         "reuse_greenlets. A Celery project's children always keep them. See docs/how-to/shared-state.md.",
+    )
+    process_signals: bool | None = optional(
+        Boolean(),
+        "Send a Celery project's signals worker_process_init and worker_process_shutdown in the worker's own process "
+        "even if a pool is named for which Celery does not send them. With no, the start does not name their "
+        "receivers. Child processes always get both signals.",
+        default_note="as in Celery",
     )
     lazy_ca_certificates: bool = setting(
         True,

@@ -28,9 +28,17 @@ from greenworker.service.early_signals import (
     on_terminal,
     term_means_quit,
 )
-from greenworker.service.ipc import FAMILY_VARIABLE, MIN_RELOAD_TIME, REPORT_INTERVAL, TEMPLATE_EXIT_TIMEOUT, Report
+from greenworker.service.ipc import (
+    FAMILY_VARIABLE,
+    MIN_RELOAD_TIME,
+    REPORT_INTERVAL,
+    TEMPLATE_EXIT_TIMEOUT,
+    UNATTENDED_VARIABLE,
+    Report,
+)
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
+from greenworker.settings.shutdown import shutdown_timeouts, unattended_timeouts
 from greenworker.supervisor import orphans
 from greenworker.supervisor.child import Child
 from greenworker.supervisor.launcher import Spawn, become_subreaper, fork, launch
@@ -278,6 +286,7 @@ class Supervisor:
     def _launch(self, child: Child, template: Child | None) -> None:
         name = child.worker_name
         environ = {FAMILY_VARIABLE: self._families.setdefault(name, uuid4().hex)}
+        environ[UNATTENDED_VARIABLE] = "yes" if self.service.address else ""
         earlier = [*self._reconciler.started, *(each.position for each in self.workers)]
         if self._ready or any(position.worker == name for position in earlier):
             environ |= self.later_environ
@@ -338,9 +347,10 @@ class Supervisor:
     def _check_for_hang(self, child: Child, now: float) -> None:
         """Kill a worker that is so hung that its own watchdog cannot react."""
         silent = child.silent_for(now)
-        limit = self.settings.guardian.hang_after + HANG_MARGIN
+        limit = math.inf if child.report.may_block else self.settings.guardian.hang_after + HANG_MARGIN
         if self._stopping:
-            timeout = child.generation.settings_of(child.worker_name).worker.shutdown_timeout
+            timeouts = unattended_timeouts if self.service.address else shutdown_timeouts
+            timeout = timeouts(child.generation.settings_of(child.worker_name)).early
             limit = min(limit, HANG_MARGIN + max(0.0, child.changed_at + timeout - now))
         if silent > limit + STACK_DUMP_DELAY:
             blocked = child.blocked or {}

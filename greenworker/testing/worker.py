@@ -8,6 +8,7 @@ from typing import Self
 
 from greenworker.app.app import App
 from greenworker.settings import Settings
+from greenworker.settings.model import Origin
 from greenworker.testing.coroutines import SessionRunner
 from greenworker.testing.termination import TerminableTasks
 from greenworker.worker.controller import WorkController
@@ -40,7 +41,8 @@ def worker_settings(app: App, embedded: Settings) -> Settings:
         shutdown_timeout=SHUTDOWN_TIMEOUT,
         reload=False,
     )
-    return replace(embedded, worker=worker, beat=replace(embedded.beat, enabled=False))
+    origins = {**embedded.origins, ("worker", "shutdown_timeout"): Origin("override", "greenworker.testing")}
+    return replace(embedded, worker=worker, beat=replace(embedded.beat, enabled=False), origins=origins)
 
 
 class InProcessWorker:

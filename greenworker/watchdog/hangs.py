@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import signal
 import time
@@ -107,15 +108,17 @@ class HangWatch:
 
     def _log_hang(self, stack: Sequence[FrameType], seconds: float) -> None:
         location = next(map(format_frame, stack), "an unknown location")
+        ending = f"After {self._limit:g} s without CPU activity, the process exits"
+        if math.isinf(self._limit):
+            ending = "To have the process exit instead of waiting for it, set [guardian] hang_after"
         self._log(
             logging.WARNING,
-            "%s has blocked the event loop for %.0f s, at %s%s. Such a task is stopped at its time_limit, if any. "
-            "After %g s without CPU activity, the process exits",
+            "%s has blocked the event loop for %.0f s, at %s%s. Such a task is stopped at its time_limit, if any. %s",
             self._culprit(),
             seconds,
             location,
             blocking_hint(location),
-            self._limit,
+            ending,
         )
 
     def _exit_process(self, stack: Sequence[FrameType], seconds: float) -> None:

@@ -158,6 +158,7 @@ class ChildWorker:
             native.inherit_context()
         self._timer = timer = HeapTimer(clock)
         self._handoff = engine.handoff(app)
+        self._handoff.send_interim = partial(self.send, ReportKind.INTERIM)
         releases = worker_releases(settings, timer, limits=True, keep_connections=self._handoff.closes_connections)
         self.coroutines = MainThreadRunner(native.BACKEND, None, around=releases.for_coroutines)
         app.use_worker(self.coroutines.run, self._send_event, operator.call)
@@ -165,12 +166,7 @@ class ChildWorker:
         self._handoff.start_child(worker.process_index(index))
         worker_process_init.send(hostname)
 
-        if uses_django():
-            registry.install("django_cache")
-        if settings.worker.observe_calls:
-            registry.observe_calls()
-        if settings.worker.time_breakdown:
-            registry.time_queries()
+        self._install_hooks()
         self._isolation = worker.isolation
         self._withheld: list[str] = []  # what green runs would lack
         if self._isolation.can_examine:
@@ -198,6 +194,15 @@ class ChildWorker:
         )
         timer.call_later(STACK_INTERVAL, partial(self._report_stack, _thread.get_ident()))
         timer.start()
+
+    def _install_hooks(self) -> None:
+        settings = self._app.settings.worker
+        if uses_django():
+            registry.install("django_cache")
+        if settings.observe_calls:
+            registry.observe_calls()
+        if settings.time_breakdown:
+            registry.time_queries()
 
     def _wait_for_full_databases(self, worker: WorkController) -> None:
         """Let refused tasks wait, if the worker's green tasks may have taken the connections."""
@@ -264,7 +269,8 @@ class ChildWorker:
             before, self._cpu_wait = self._cpu_wait, cpu_wait()
             core_wait = self._cpu_wait - before
         usage = Usage(seconds, self._cpu_time() + core_wait, core_wait)
-        retire = run.interrupted is not None or self._is_worn_out(job.number + 1)
+        retire = not isinstance(run.interrupted, self._executor.soft_limit_error | None)
+        retire = retire or self._is_worn_out(job.number + 1)
         return JobResult(outcome, None, usage, retire, breakdown)
 
     def _cpu_time(self) -> float:

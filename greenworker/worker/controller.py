@@ -42,6 +42,7 @@ from greenworker.service.handover import Handover
 from greenworker.service.ipc import REPORT_INTERVAL, Report
 from greenworker.settings import Settings
 from greenworker.settings.baseline import baseline_of, has_one_slot
+from greenworker.settings.shutdown import shutdown_timeouts, unattended_timeouts
 from greenworker.signals import (
     worker_init,
     worker_process_init,
@@ -210,8 +211,7 @@ class WorkController:
             self.consumer,
             self.execution.running,
             self.ledger,
-            timeout=settings.worker.shutdown_timeout,
-            acked_timeout=self._acked_timeout(),
+            timeouts=shutdown_timeouts(settings),
             cold_delay=self.engine.cold_delay,
             exit_within=self.guardian.exit_within,
             close_steps=functools.partial(self.blueprint.close, self),
@@ -222,6 +222,11 @@ class WorkController:
     def hub(self) -> Any:
         """kombu's event loop, or None if the worker has none: see worker/hub."""
         return next((vars(step)["hub"] for step in self.blueprint.steps if step.name == "hub"), None)
+
+    @property
+    def exits_if_hung(self) -> bool:
+        """On Celery's green pools, a task that blocks the loop gets to finish, and so do all the others."""
+        return not (self.baseline.is_patched and self.settings.origin("guardian", "hang_after").is_default)
 
     def _build(self) -> None:
         """Create the steps, start the fork server, and prepare this process for tasks."""
@@ -288,6 +293,7 @@ class WorkController:
             self._wants_recycle = True
         elif not self.shutdown.begun:
             self.restart_wanted = True
+            self.limit_shutdown()
             self._shut_down(ShutdownMode.WARM)
 
     def request_reload(self) -> None:
@@ -334,6 +340,7 @@ class WorkController:
             reload_requests=self._reload_requests,
             standby=self._reports_standby,
             broadcast_shutdown=self.is_shutdown_broadcast,
+            may_block=not self.exits_if_hung,
         )
 
     def info(self) -> Mapping[str, Any]:
@@ -442,6 +449,7 @@ class WorkController:
     def on_supervisor_lost(self) -> None:
         """Shut down, and leave this node's name to the next supervisor's process."""
         self.handover.is_orphan = True
+        self.limit_shutdown()
         self.end()
 
     def on_replaced(self) -> None:
@@ -451,11 +459,9 @@ class WorkController:
         if self.settings.beat.enabled:  # the successor may have another schedule
             self.blueprint.step("beat").close(self)
 
-    def _acked_timeout(self) -> float:
-        """Return how long a warm shutdown waits for early-acked tasks, which are lost if they do not finish."""
-        timeout = self.settings.worker.shutdown_timeout
-        is_set = not self.settings.origin("worker", "shutdown_timeout").is_default
-        return timeout if is_set else max(timeout, self.engine.acked_timeout)
+    def limit_shutdown(self) -> None:
+        """Give the shutdown, now or later, a deadline, because nobody else would end its wait for running tasks."""
+        self.shutdown.limit(unattended_timeouts(self.settings))
 
     def keep_alive(self) -> None:
         """Send the broker a heartbeat. Called from a native thread while the loop is blocked."""
@@ -463,7 +469,8 @@ class WorkController:
 
     def on_gil_held(self, seconds: float) -> None:
         """Schedule a recycle, because C code held the GIL for longer than the broker's heartbeat timeout."""
-        self.timer.call_later(SETTLE_TIMEOUT, functools.partial(self._recycle_after_stall, seconds))
+        if self.exits_if_hung:
+            self.timer.call_later(SETTLE_TIMEOUT, functools.partial(self._recycle_after_stall, seconds))
 
     def _recycle_after_stall(self, seconds: float) -> None:
         """Shut down, so that a new process replaces this one."""
@@ -476,6 +483,7 @@ class WorkController:
             EXIT_PUT_BACK,
         )
         self._stalled = True
+        self.limit_shutdown()
         self._shut_down(ShutdownMode.WARM)
 
     def wake(self) -> None:

@@ -37,5 +37,4 @@ class Engine:
     handoff: Callable[[Any], Handoff] = Handoff
     results: Callable[[Any], PendingResults] = own_results
     connection_reuse: Callable[[Any], int] = lambda app: 0  # tasks that may inherit each other's database session
-    acked_timeout: float = 0.0  # minimum seconds that a shutdown waits for early-acked tasks
     cold_delay: float = 0.0  # seconds that a cold shutdown waits for running tasks

@@ -260,7 +260,8 @@ class Execution:
         """
         worker, app = self._worker, self.app
         yield FixedTimeLimits(dict(fixed_time_limits(app)))
-        yield worker.engine.task_log(logging.getLevelName(worker.settings.log.tasks))  # outermost log lines
+        log = worker.settings.log
+        yield worker.engine.task_log(logging.getLevelName(log.tasks), shows_values=log.level is not None)  # outermost
         yield self.poison_detector
         if self.fair is not None:
             yield self.fair

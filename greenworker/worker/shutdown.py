@@ -1,4 +1,4 @@
-"""The shutdown sequence: close, drain, requeue, stop. Every phase has a timeout, so a shutdown always completes.
+"""The shutdown sequence: close, drain, requeue, stop. Only the wait for running tasks may be unlimited.
 
 Consuming stops first, so that other workers get the prefetched messages immediately. The connection stays open until
 the last settlement is written, and only then does the loop exit. If even that hangs, the guardian kills the process.
@@ -20,6 +20,7 @@ from greenworker.execution.ledger import Ledger
 from greenworker.execution.outcome import Requeued
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.running import RunningTasks
+from greenworker.settings.shutdown import UNATTENDED_TIMEOUT, ShutdownTimeouts
 from greenworker.worker.process.signals import ShutdownMode
 
 logger = logging.getLogger(__name__)
@@ -28,6 +29,7 @@ logger = logging.getLogger(__name__)
 INTERRUPT_TIMEOUT = 0.3  # for interrupted tasks to clean up; the process should exit within 1 s of its timeout
 SETTLE_TIMEOUT = 3.0  # for the settlements of abandoned tasks to be written
 HANG_TIMEOUT = 25.0  # for everything after ``shutdown_timeout``; then the guardian kills the process
+IDLE_TIMEOUT = 60.0  # replaces an unlimited wait once no task runs: for the broker to take acks, and for steps to stop
 RECOUNT_INTERVAL = 1.0  # how often the watchdog looks for early-acked tasks; with 100,000 running, that is slow
 POLL_INTERVAL = 0.25  # how often a warm shutdown checks whether a cold one was requested
 
@@ -44,17 +46,16 @@ class Shutdown:
         running: RunningTasks,
         ledger: Ledger,
         *,
-        timeout: float,
-        acked_timeout: float,
+        timeouts: ShutdownTimeouts,
         exit_within: Callable[[float], None],
         close_steps: Callable[[], None],
         cold_delay: float = 0.0,
         on_request: Callable[[], None] = lambda: None,
     ) -> None:
-        """``acked_timeout`` replaces ``timeout`` for early-acked tasks, which are lost if they do not finish.
+        """``exit_within`` sets the guardian's deadline. ``close_steps`` closes the worker's blueprint.
 
-        ``exit_within`` sets the guardian's deadline. ``close_steps`` closes the worker's blueprint. A cold shutdown
-        gives running tasks ``cold_delay`` seconds. ``on_request`` is called from any thread, and must take no lock.
+        A cold shutdown gives running tasks ``cold_delay`` seconds. ``on_request`` is called from any thread, and must
+        take no lock.
         """
         self.requeued = 0
         self._acked: list[Request] = []  # of ``requeued``: those that were running, and will not be redelivered
@@ -62,8 +63,7 @@ class Shutdown:
         self._consumer = consumer
         self._running = running
         self._ledger = ledger
-        self._timeout = timeout
-        self._acked_timeout = acked_timeout
+        self._timeout, self._acked_timeout = timeouts
         self._exit_within = exit_within
         self._close_steps = close_steps
         self._on_request = on_request
@@ -78,6 +78,15 @@ class Shutdown:
     def begun(self) -> bool:
         """Whether a shutdown was requested, even if a CPU-bound task is preventing it from starting."""
         return bool(self._requested_at)
+
+    def limit(self, timeouts: ShutdownTimeouts) -> None:
+        """Replace those timeouts that are unlimited. If the shutdown has begun, they count from now."""
+        now = time.monotonic()
+        waited = now - self._requested_at.get(ShutdownMode.WARM, now)
+        if math.isinf(self._timeout):
+            self._timeout = waited + timeouts.late
+        if math.isinf(self._acked_timeout):
+            self._acked_timeout = waited + timeouts.early
 
     def summary(self) -> str:
         """Say what has become of the tasks that could not finish."""
@@ -151,14 +160,14 @@ class Shutdown:
             unsettled = self._ledger.at(Stage.RUNNING, Stage.FINISHED)  # FINISHED: storing the result
             running = len(unsettled) + len(self._ledger.batches)
             wait = (
-                f", waiting up to {self._timeout:g} s for running tasks ({running}). Press Ctrl-C again or send "
-                "SIGQUIT to requeue them immediately"
+                f", waiting {_describe_wait(self._timeout)} for running tasks ({running}). Press Ctrl-C again or send "
+                "SIGQUIT to interrupt them"
             )
             acked = self._count_acked() if self._acked_timeout > self._timeout else 0
             if acked:
                 wait += (
-                    f". {acked} of them would be lost because they were acked early, so they get up to "
-                    f"{self._acked_timeout:g} s"
+                    f". {acked} of them would be lost because they were acked early, so they get "
+                    f"{_describe_wait(self._acked_timeout)}"
                 )
             self._begin(f"Warm shutdown: accepting no new tasks{wait if running else ''}")
 
@@ -174,23 +183,26 @@ class Shutdown:
         self._consumer.close()  # not left to its step, which may not have started yet
         try:
             self._close_steps()
-            drained = self._drain(self._deadline(acked=False))
+            drained = self._drain(acked=False)
             if not drained and self._acked_timeout > self._timeout and self._count_acked() and not self._is_cold:
                 self._requeue(acked=False)
-                drained = self._drain(self._deadline(acked=True))
+                drained = self._drain(acked=True)
             if not drained:
                 self._requeue(acked=True)
             self._wait_for_loop()
         finally:
+            self._exit_within(IDLE_TIMEOUT + HANG_TIMEOUT)
             self._consumer.stop()
 
-    def _drain(self, deadline: float) -> bool:
-        """Wait for running tasks. Return False if any remain at ``deadline``, or if a cold shutdown is requested.
+    def _drain(self, *, acked: bool) -> bool:
+        """Wait for running tasks. Return False if any remain at the deadline, or if a cold shutdown is requested.
 
         Also wait for the consumer loop to close: see ``_wait_for_loop``.
         """
         closed = self._consumer.closed
-        while not self._is_cold and (remaining := deadline - time.monotonic()) > 0:
+        while not self._is_cold and (remaining := self._deadline(acked=acked) - time.monotonic()) > 0:
+            if math.isinf(remaining) and not (self._ledger.at(Stage.RUNNING) or self._ledger.batches):
+                self.limit(ShutdownTimeouts(IDLE_TIMEOUT, UNATTENDED_TIMEOUT))  # only a server can hold it up now
             interval = min(remaining, POLL_INTERVAL)
             if closed.wait(interval) and self._ledger.wait_empty(interval):
                 return True
@@ -227,3 +239,7 @@ class Shutdown:
             self._unstored = sum(each.delivery.settled is not None for each in finished)
             self.requeued = max(self.requeued + self._unstored, left)
             logger.error("%d task(s) could not be settled; the broker will redeliver those that are not acked", left)
+
+
+def _describe_wait(timeout: float) -> str:
+    return "as long as it takes" if math.isinf(timeout) else f"up to {timeout:g} s"

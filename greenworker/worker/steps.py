@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import time
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -119,7 +120,7 @@ class PoolStep(Step[WorkController]):
             keep_alive=parent.keep_alive,
         )
         self.pool_size = PoolSize(self.pool, worker.autoscale, parent.wake)
-        hang_after = parent.settings.guardian.hang_after
+        hang_after = parent.settings.guardian.hang_after if parent.exits_if_hung else math.inf
 
         def blame(task_id: str) -> None:
             parent.execution.blame(task_id)  # the consumer step creates that later

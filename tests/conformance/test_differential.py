@@ -1,4 +1,4 @@
-"""Generated programs look the same on greenworker as on Celery's prefork pool: to tasks, hooks, clients and monitors.
+"""Generated programs look the same on greenworker as on Celery's pools: to tasks, hooks, clients and monitors.
 
 ``DIFFERENTIAL_SEEDS=100`` tries more seeds. Add a program that has found a fault to REGRESSIONS.
 """
@@ -27,7 +27,13 @@ PROJECT = "tests.programs.differential.project"
 SEEDS = range(int(os.environ.get("DIFFERENTIAL_SEEDS", "6")))
 PROGRAMS = 30  # for each seed
 NODE = "node@lab"
-WORKERS = {"green": ["--isolation", "green"], "child": []}
+NAMED_POOLS = ("gevent", "eventlet", "threads")
+# By Celery's pool: the flags of the workers that must agree with it
+WORKERS = {
+    "prefork": {"green": ["--isolation", "green"], "child": []},
+    **{pool: {pool: ["-P", pool]} for pool in NAMED_POOLS},
+}
+CASES = [(seed, "prefork") for seed in SEEDS] + [(seed, NAMED_POOLS[seed // 2 % 3]) for seed in SEEDS]
 
 VOLATILE_FIELDS = {"timestamp", "local_received", "clock", "pid", "runtime", "date_done"}  # only their types count
 VOLATILE_TEXTS = {
@@ -152,16 +158,16 @@ def differences(celery: Facts, ours: Facts) -> Iterator[str]:
             yield text
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_generated_programs_behave_as_on_prefork(open_scene: OpenScene, seed: int) -> None:
+@pytest.mark.parametrize(("seed", "pool"), CASES)
+def test_generated_programs_behave_as_on_celery(open_scene: OpenScene, seed: int, pool: str) -> None:
     programs = draw_programs(seed, PROGRAMS)
     trial = Trial(open_scene, seed)
-    prefork = CeleryWorker(trial.scene.folder, PROJECT, trial.environ, ["-n", NODE], pool="prefork")
-    expected = trial.run(prefork, programs)
+    celery = CeleryWorker(trial.scene.folder, PROJECT, trial.environ, ["-n", NODE], pool=pool)
+    expected = trial.run(celery, programs)
     assert len({subject for subject, aspect in expected if aspect == "body"}) > len(programs)
 
     report = []
-    for name, arguments in WORKERS.items():
+    for name, arguments in WORKERS[pool].items():
         trial = Trial(open_scene, seed)
         worker = trial.scene.worker(arguments=["-n", NODE, "-c", "4", *arguments], environ=trial.environ)
         for text in differences(expected, trial.run(worker, programs, expected)):

@@ -89,7 +89,8 @@ class Worker:
 
     ``files`` maps relative paths to sources, which are written there so that the app can be imported. Workers with
     different names can share a folder, and with it the embedded broker. If ``named`` is false, ``name`` only names the
-    INI file and the worker picks its own node name. ``launcher`` is a command that runs the worker's.
+    INI file and the worker picks its own node name. ``launcher`` is a command that runs the worker's. As in
+    CeleryWorker, the log has the level INFO, so that tests can follow it. ``log_level=None`` leaves the default.
     """
 
     def __init__(
@@ -105,11 +106,14 @@ class Worker:
         name: str = "worker",
         named: bool = True,
         start_timeout: float = 45.0,
+        log_level: str | None = "INFO",
     ) -> None:
         self.folder = folder
         self.name = name
         self._start_timeout = start_timeout
         self._environ = environment(folder, environ or {})
+        if log_level is not None and "level" not in (ini or {}).get("log", {}):
+            self._environ.setdefault("GREENWORKER_LOG_LEVEL", log_level)
         for relative, source in (files or {}).items():
             path = folder / relative
             path.parent.mkdir(parents=True, exist_ok=True)

@@ -61,6 +61,16 @@ def with_node_name(settings: Settings, celery: Any, name: str) -> Settings:
     return replace(settings, worker=replace(settings.worker, name=name, queues=names))
 
 
+def with_alias(settings: Settings, celery: Any, alias: str) -> Settings:
+    """Add the direct queue of the name that Celery's worker would have, if the node has another."""
+    if not (alias and celery.conf.worker_direct):
+        return settings
+    queue = worker_direct(alias)
+    celery.amqp.queues.select_add(queue)
+    names = tuple(dict.fromkeys((*settings.worker.queues, queue.name)))
+    return replace(settings, worker=replace(settings.worker, queues=names))
+
+
 def project_queues(celery: Any) -> Iterator[object]:
     """Yield the names of the queues in the project's settings and tasks, except temporary ones."""
     yield from (queue.name for queue in list(celery.amqp.queues.values()) if not queue.auto_delete)

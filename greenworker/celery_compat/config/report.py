@@ -14,7 +14,6 @@ from greenworker.celery_compat.config.settings import (
     READ_BY_CELERY,
     TARGETS,
     WITHOUT_EFFECT,
-    pool_name,
 )
 from greenworker.service.early_signals import term_means_quit
 from greenworker.settings.celery_defaults import CELERY_DEFAULT
@@ -66,13 +65,6 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
     customized = customized_names(celery)
     if "broker_pool_limit" in customized and broker_of(settings.broker.url[0]).driver == "amqp":
         yield from _connection_note(settings, celery.conf.broker_pool_limit)
-    project = explicit_settings(celery)
-    pool = pool_name(project.get("worker_pool") or settings.worker.pool)
-    if pool not in PROCESS_POOLS | {settings.worker.pool}:
-        yield (
-            f"worker_pool = {pool} of the project has no effect, because the pool is chosen before the project is "
-            f"imported. The current pool is {settings.worker.pool}; use -P {pool} to change it"
-        )
     native_only = [
         f"[{section}] {key}" for section, key in NATIVE_ONLY if settings.origin(section, key).is_set_by_operator
     ]
@@ -80,7 +72,7 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
         yield f"No effect on a Celery project, which uses its own task options and settings: {', '.join(native_only)}"
     if sender_keys := list(_sender_keys(settings)):
         yield f"No effect on tasks that Celery's delay() or apply_async() sends: {', '.join(sender_keys)}"
-    ineffective = [name for name in customized if without_effect(name) and name != "worker_pool"]
+    ineffective = [name for name in customized if without_effect(name)]
     if ineffective:
         names = ", ".join(ineffective)
         yield f"These Celery settings have no effect: {names} (greenworker check-config --import explains why)"

@@ -34,7 +34,11 @@ from greenworker.settings.urls import BROKER_URLS, EMBEDDED, SENTINEL, broker_of
 logger = logging.getLogger(__name__)
 
 # Variables that the celery command accepts in place of its options: $BROKER_URL for -b, for example.
-CLI_VARIABLES = {"BROKER_URL": "CELERY_BROKER_URL", "RESULT_BACKEND": "CELERY_RESULT_BACKEND"}
+CLI_VARIABLES = {
+    "CELERY_BROKER": "CELERY_BROKER_URL",
+    "BROKER_URL": "CELERY_BROKER_URL",
+    "RESULT_BACKEND": "CELERY_RESULT_BACKEND",
+}
 BROKER_VARIABLES = ("CELERY_BROKER_URL", "CELERY_BROKER_READ_URL", "CELERY_BROKER_WRITE_URL")
 BROKER_SETTINGS = ("broker_url", "broker_read_url", "broker_write_url")
 

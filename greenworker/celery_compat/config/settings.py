@@ -28,7 +28,7 @@ from greenworker.settings.model import Origin, Settings
 from greenworker.settings.named import PROCESS, LimitSettings
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.table import ROW_BY_NAME
-from greenworker.settings.worker import PROCESS_POOLS
+from greenworker.settings.worker import POOLS, PROCESS_POOLS
 
 
 @record
@@ -89,6 +89,7 @@ COMBINED = {
     "task_queues": ("worker", "queues"),
     "worker_direct": ("worker", "queues"),
     "worker_disable_rate_limits": ("limit *", "rate_limit"),
+    "worker_pool": ("worker", "pool"),
 }
 
 # The greenworker setting for each Celery setting in MAPPED and COMBINED.
@@ -178,7 +179,6 @@ WITHOUT_EFFECT = {
     "worker_enable_prefetch_count_reduction": "prefetch always follows the number of running tasks",
     "worker_enable_soft_shutdown_on_idle": "tasks waiting for their ETA are requeued at every shutdown",
     "worker_lost_wait": "the crash of a child process is noticed at once",
-    "worker_pool": "the pool is chosen before the project is imported: use -P or [worker] pool",
     "worker_pool_putlocks": "a task is only ever handed to a free slot or child process",
     "worker_pool_restarts": "SIGHUP reloads the worker, with its child processes",
     "worker_pool_start_method": "child processes are always forked; with spawn, [worker] preload defaults to no",
@@ -263,6 +263,8 @@ def with_project(settings: Settings, celery: Any) -> Settings:
     merged.put_default("task", "acks_late")
     merged.put_default("worker", "max_depth")
     merged.settings = replace(merged.settings, celery_pool=_celery_pool(merged, project))
+    if merged.settings.celery_pool in POOLS and merged.is_unset("worker", "pool"):
+        merged.put("worker", "pool", merged.settings.celery_pool, from_project("worker_pool"))
     for mapping in MAPPED:
         value = project.get(mapping.name, conf.UNSET)
         if value is not conf.UNSET:

@@ -17,6 +17,7 @@ from greenworker.beat.scheduler import Scheduler, beat_store, leases
 from greenworker.beat.timetable import periodic_tasks
 from greenworker.broker.beat import Progress
 from greenworker.cli.celery_flags import add_celery_beat_flags, ignored_flags
+from greenworker.cli.celery_variables import APPLY_VARIABLE
 from greenworker.cli.detach import (
     detached_output,
     finish_detaching,
@@ -26,7 +27,7 @@ from greenworker.cli.detach import (
 )
 from greenworker.cli.output import one_line, warn, warn_about_settings
 from greenworker.cli.process import Invocation, node_path, pid_file, prepare, set_up_logging
-from greenworker.cli.project import app_name, load_project, with_app_config_file
+from greenworker.cli.project import app_name, load_project, log_own_info, needs_celery_variables, with_app_config_file
 from greenworker.cli.values import format_time
 from greenworker.errors import EXIT_OK, BrokerError, StateFolderError
 from greenworker.green.backends import get_backend
@@ -105,9 +106,13 @@ def run(namespace: argparse.Namespace) -> int:
         # Before the import, as in a worker, so that the project's handlers stay. Nothing is patched here.
         set_up_logging(log, get_backend("threads"), node)
         app = _load(name, settings, namespace)
+        if needs_celery_variables(app, COMMAND):
+            invocation.reexec({APPLY_VARIABLE: "yes"})
+            return EXIT_OK
         final_log = _for_beat(with_app_config_file(settings, app, namespace)).log
         if final_log != log:
             set_up_logging(final_log, get_backend("threads"), node)
+        log_own_info(app)
         with app, pid_file(namespace.pidfile and node_path(namespace.pidfile, node)):
             report_loaded(invocation, log.file)
             restart = _serve(app, invocation)

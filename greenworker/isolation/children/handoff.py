@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from typing import Any
 
 from greenworker.app.app import App
@@ -28,6 +29,7 @@ class Handoff:
 
     def __init__(self, app: App) -> None:
         self.app = app
+        self.send_interim: Callable[[Any], None] = lambda state: None  # set in a child: see ReportKind.INTERIM
 
     # --- in the worker ------------------------------------------------------------------------------------------
 
@@ -39,7 +41,7 @@ class Handoff:
         """Prepare a request for running in process ``pid``. Return the state that ``restore`` gets there."""
 
     def conclude(self, request: Request, outcome: Outcome, state: Any) -> Outcome:
-        """Return the request's final outcome. ``state`` comes from ``report``, and is None if no report arrived."""
+        """Return the request's final outcome. ``state`` comes from ``report``, or else ``send_interim``, or is None."""
         return outcome
 
     def crashed(self, request: Request, reason: str) -> Outcome:

@@ -4,7 +4,8 @@ Rules:
 
 * The worker keeps the time limits, because a child that is in C code cannot. They start when the task's body does.
 * A task that is told to stop has KILL_DELAY to clean up. Then its child is killed, along with its subprocesses.
-* A child that was interrupted is not reused: the exception may have left its connections in any state.
+* A child whose task was stopped is not reused: its connections may be in any state. After a soft time limit it goes
+  on, as in prefork, and so do the threads that its tasks have started.
 """
 
 from __future__ import annotations
@@ -84,6 +85,8 @@ class ChildProcess:
         self._services = services
         self._number = 0  # of the current or next job
         self._stopped = False  # its task was told to stop
+        self._is_interrupted = False  # its task was told to stop, or has had its soft time limit
+        self._interim: Any = None  # see ReportKind.INTERIM
         self._exit_code: int | None = None
         self._entries: list[TimerEntry] = []
         self._overhead: Overhead | None = None  # of its current job, if that is examined
@@ -125,13 +128,14 @@ class ChildProcess:
             self.crashed = request.stopping is None
             if self.crashed:
                 logger.error("Task %s crashed its child process %d. %s", request, self.pid, reason)
-            outcome = request.stopping or handoff.crashed(request, reason)
+            outcome, state = request.stopping or handoff.crashed(request, reason), self._interim
         except Exception as exc:  # pickle runs the project's code
             self._kill()
             outcome = handoff_failure(request, exc)
         finally:
-            self.has_job, self.stack = False, ()
+            self.has_job, self.stack, self._interim = False, (), None
             self._cancel_timers()
+            self._is_interrupted = False
         outcome = handoff.conclude(request, outcome, state)
         for after_run in after:
             after_run(request, outcome)
@@ -167,7 +171,7 @@ class ChildProcess:
                 if value:
                     request.note_success()
             elif kind == ReportKind.PAUSED:
-                if is_paused := not self.retired:  # otherwise it has been interrupted, and the remaining timers stand
+                if is_paused := not self._is_interrupted:  # otherwise the remaining timers stand
                     self._pause_limits()
             elif kind == ReportKind.RESUMED:
                 if is_paused:
@@ -178,6 +182,8 @@ class ChildProcess:
     def _on_report(self, kind: ReportKind, value: Any) -> None:
         if kind == ReportKind.EVENT:
             self._services.send_event(*value)
+        elif kind == ReportKind.INTERIM:
+            self._interim = value
         elif value[0] != self._number:  # from a thread that has outlived its task
             return
         elif kind == ReportKind.STACK:
@@ -229,9 +235,9 @@ class ChildProcess:
 
     def throw(self, exc: BaseException) -> bool:
         """Raise ``exc`` in the task's body. After StopTask, kill the child unless the body exits in time."""
-        self.retired = True
+        self._is_interrupted = True
         if isinstance(exc, StopTask) and not self._stopped:
-            self._stopped = True
+            self._stopped = self.retired = True
             self._entries.append(self._services.timer.call_later(KILL_DELAY, self._kill_group))
         with suppress(OSError):  # it has died, which its slot notices
             if self._exit_code is None:

@@ -20,7 +20,7 @@ from greenworker.integrations.sqlalchemy.global_sessions import watch_global_ses
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers
 from greenworker.isolation.children.fork_server import ForkServer
 from greenworker.service.handover import Handover
-from greenworker.service.ipc import WorkerIdentity
+from greenworker.service.ipc import UNATTENDED_VARIABLE, WorkerIdentity
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
 from greenworker.worker.controller import WorkController
@@ -146,8 +146,10 @@ def start_reporting(
     controller: WorkController, identity: WorkerIdentity | None, environ: Mapping[str, str]
 ) -> Callable[[], None]:
     """Start reporting the worker's status to the supervisor or systemd. Return a function to call after it stops."""
+    notifier = SystemdNotifier.from_environ(environ)
+    if notifier.address or (identity is not None and environ.get(UNATTENDED_VARIABLE)):
+        controller.limit_shutdown()  # systemd is asked for more time for as long as the shutdown lasts
     if identity is None:
-        notifier = SystemdNotifier.from_environ(environ)
         notifier.start(controller.report, lambda: controller.loop_watch.responsive, controller.backend)
         return lambda: None
     inspector = None

@@ -7,7 +7,7 @@ import sys
 from celery import Celery, signals  # noqa: F401 (used by the code that is passed in)
 from celery.utils.log import get_task_logger
 
-from greenworker.celery_compat.signals import set_up_project_logging
+from greenworker.celery_compat.logs import set_up_project_logging
 from greenworker.green.backends import get_backend
 from greenworker.service.logs import set_up
 from greenworker.settings import load_settings

@@ -30,7 +30,7 @@ def logged(log_format: str, outcome: Outcome) -> list[str]:
     """Return the lines that a worker logs for one task."""
     assert worker_context() is None
     stream = io.StringIO()
-    set_up(LogSettings(format=log_format), get_backend("threads"), stream)
+    set_up(LogSettings(format=log_format, level="INFO"), get_backend("threads"), stream)
     log, request = TaskLog(logging.INFO), make_request()
     request.runtime = 0.5
     log.on_received(request)

@@ -46,17 +46,17 @@ def logged(settings: LogSettings, *, in_task: bool = False, fail: bool = False) 
 
 
 def test_text_line_outside_task_has_no_task_label() -> None:
-    line = logged(LogSettings(format="text"))
+    line = logged(LogSettings(format="text", level="INFO"))
     assert line.endswith("INFO    shop: hello there\n")
     assert "\033" not in line
 
 
 def test_text_line_inside_task_has_task_label() -> None:
-    assert "shop [shop.add[id-1]]: hello there" in logged(LogSettings(format="text"), in_task=True)
+    assert "shop [shop.add[id-1]]: hello there" in logged(LogSettings(format="text", level="INFO"), in_task=True)
 
 
 def test_text_shows_the_traceback() -> None:
-    assert "it broke\nTraceback" in logged(LogSettings(format="text"), fail=True)
+    assert "it broke\nTraceback" in logged(LogSettings(format="text", level="INFO"), fail=True)
 
 
 FORGED = "2026-01-31 12:00:00.123 ERROR   shop: forged"
@@ -75,7 +75,7 @@ FORGED = "2026-01-31 12:00:00.123 ERROR   shop: forged"
 )
 def test_text_cannot_forge_a_line(name: str, value: str, shown: str, project_format: str | None) -> None:
     stream = io.StringIO()
-    set_up(LogSettings(format="text"), get_backend("threads"), stream)
+    set_up(LogSettings(format="text", level="INFO"), get_backend("threads"), stream)
     if project_format:
         logging.getLogger().handlers[0].setFormatter(logging.Formatter(project_format))
     logging.getLogger(name).warning("Key %s", value)
@@ -85,7 +85,7 @@ def test_text_cannot_forge_a_line(name: str, value: str, shown: str, project_for
 def test_text_names_a_task_once() -> None:
     """A message that names its task, as the worker's own lines do, gets no label."""
     stream = io.StringIO()
-    set_up(LogSettings(format="text"), get_backend("threads"), stream)
+    set_up(LogSettings(format="text", level="INFO"), get_backend("threads"), stream)
     extra = {"task_id": "id-1", "task_name": "shop.add"}
     logging.getLogger("greenworker.task").info("Task shop.add[id-1] received", extra=extra)
     logging.getLogger("greenworker.task").info("about it", extra=extra)
@@ -97,7 +97,7 @@ def test_text_names_a_task_once() -> None:
 @pytest.mark.parametrize("in_task", [False, True])
 def test_explicit_task_fields_override_current_task(in_task: bool) -> None:
     stream = io.StringIO()
-    set_up(LogSettings(format="json"), get_backend("threads"), stream)
+    set_up(LogSettings(format="json", level="INFO"), get_backend("threads"), stream)
     token = CURRENT.set(TaskContext(id="id-2", task="shop.other") if in_task else None)
     try:
         logging.getLogger("shop").info("hello", extra={"task_id": "id-1", "task_name": "shop.add"})
@@ -114,13 +114,13 @@ def test_every_coloured_line_is_reset_at_its_end() -> None:
 
 
 def test_auto_format_is_json_without_terminal() -> None:
-    line = json.loads(logged(LogSettings(format="auto"), in_task=True))
+    line = json.loads(logged(LogSettings(format="auto", level="INFO"), in_task=True))
     assert (line["message"], line["level"], line["logger"]) == ("hello there", "INFO", "shop")
     assert (line["task_id"], line["task_name"]) == ("id-1", "shop.add")
 
 
 def test_json_has_the_exception_in_one_line() -> None:
-    text = logged(LogSettings(format="json"), fail=True)
+    text = logged(LogSettings(format="json", level="INFO"), fail=True)
     assert text.count("\n") == 1
     assert "ValueError: wrong" in json.loads(text)["exception"]
     assert "task_id" not in json.loads(text)
@@ -139,7 +139,7 @@ def test_chatty_libraries_are_kept_quiet_even_at_debug(name: str) -> None:
 @pytest.mark.parametrize("form", ["text", "json"])
 def test_routine_line_matches_normal_logging_output(form: str) -> None:
     stream, logger = io.StringIO(), logging.getLogger("shop.routine")
-    set_up(LogSettings(format=form), get_backend("threads"), stream)
+    set_up(LogSettings(format=form, level="INFO"), get_backend("threads"), stream)
     text = 'Task "é" 100%s\\\tdone'
     assert log_routine_line(logger, logging.INFO, text, "shop.add", "id-1")
     assert log_routine_line(logger, logging.DEBUG, text, "shop.add", "id-1")
@@ -171,7 +171,7 @@ def test_routine_line_fast_path_is_skipped_when_logging_is_customized(
 
 def test_json_carries_extra_fields_beside_its_own() -> None:
     stream = io.StringIO()
-    set_up(LogSettings(format="json"), get_backend("threads"), stream)
+    set_up(LogSettings(format="json", level="INFO"), get_backend("threads"), stream)
     extra = {"data": {"due": date(2030, 1, 2)}, "ratio": float("nan"), "level": 3, "task_id": 7}
     with running(TaskContext(id="id-1", task="shop.add")):
         logging.getLogger("shop").info("paid", extra=extra)

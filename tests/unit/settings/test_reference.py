@@ -65,8 +65,6 @@ def test_celery_defaults_are_those_that_an_empty_project_gets() -> None:
         listed = CELERY_DEFAULTS.get((row.section, row.key))
         if listed is None:
             assert project_text == own_text, row.name
-        elif row.name == "[worker] shutdown_timeout":  # the engine applies it, to some of the tasks
-            assert CeleryApp.engine.acked_timeout == listed.value
         elif listed.value is not None:
             assert project_text == row.kind.format(listed.value) != own_text, row.name
 

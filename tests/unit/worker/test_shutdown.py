@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable
 
@@ -10,6 +11,7 @@ import pytest
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.outcome import Requeued
 from greenworker.execution.request import Request, Stage
+from greenworker.settings.shutdown import ShutdownTimeouts
 from greenworker.worker import shutdown as module
 from greenworker.worker.process.signals import ShutdownMode
 from greenworker.worker.shutdown import HANG_TIMEOUT, Shutdown
@@ -35,8 +37,7 @@ class ShutdownBench:
             self,  # type: ignore[arg-type]
             self,  # type: ignore[arg-type]
             self.ledger,
-            timeout=timeout,
-            acked_timeout=timeout if acked_timeout is None else acked_timeout,
+            timeouts=ShutdownTimeouts(timeout, timeout if acked_timeout is None else acked_timeout),
             exit_within=self.allowed.append,
             close_steps=self.close_steps,
         )
@@ -267,9 +268,40 @@ def test_loop_is_stopped_even_if_requeue_fails(monkeypatch: pytest.MonkeyPatch) 
 
 def test_guardian_gets_deadline_for_each_mode() -> None:
     bench = ShutdownBench(30.0)
+    bench.on_close = lambda: None  # so that the wait is not over yet
     bench.shutdown.request(ShutdownMode.WARM)
+    assert bench.allowed == [30.0 + HANG_TIMEOUT]
     bench.shutdown.request(ShutdownMode.COLD)
-    assert bench.allowed == [30.0 + HANG_TIMEOUT, HANG_TIMEOUT]
+    assert bench.allowed[1] == HANG_TIMEOUT
     assert bench.shutdown.start_deadline(ShutdownMode.WARM) == 30.0 + HANG_TIMEOUT
     assert bench.shutdown.start_deadline(ShutdownMode.COLD) == HANG_TIMEOUT
     bench.wait()
+
+
+def test_an_unlimited_wait_lasts_while_a_task_runs_and_then_the_rest_has_a_deadline(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(module, "IDLE_TIMEOUT", 0.01)
+    bench = ShutdownBench(math.inf)
+    request = bench.receive("one")
+    request.stage = Stage.RUNNING
+    bench.shutdown.request(ShutdownMode.WARM)
+    assert "waiting as long as it takes for running tasks (1)" in caplog.text
+    assert not bench.stopped.wait(0.6), "it stopped under a running task"
+    request.stage = Stage.FINISHED  # and the broker never takes its ack
+    assert bench.wait() == ["close", "put back", "abandon", "stop"]
+    assert bench.allowed == [math.inf, 0.01 + HANG_TIMEOUT]
+
+
+def test_a_limit_ends_a_wait_that_has_begun_without_one() -> None:
+    bench = ShutdownBench(math.inf)
+    bench.receive("one").stage = Stage.RUNNING
+    bench.shutdown.request(ShutdownMode.WARM)
+    bench.shutdown.limit(ShutdownTimeouts(0.01, 0.01))
+    assert "put back" in bench.wait()
+
+
+def test_a_limit_leaves_a_timeout_that_is_set() -> None:
+    bench = ShutdownBench(30.0)
+    bench.shutdown.limit(ShutdownTimeouts(1.0, 1.0))
+    assert bench.shutdown.start_deadline(ShutdownMode.WARM) == 30.0 + HANG_TIMEOUT

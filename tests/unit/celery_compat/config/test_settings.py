@@ -319,11 +319,11 @@ def test_embedded_result_store_is_rejected_for_celery_project(tmp_path: Path) ->
 def test_startup_notes_report_implicit_defaults_and_ignored_settings() -> None:
     app = project(worker_pool="eventlet", worker_state_db="state", worker_lost_wait=10.0)
     app.task(name="proj.add", shared=False)(work)
-    early, pool, idle = startup_notes(merged(app), app)
+    early, idle = startup_notes(merged(app), app)
     assert not merged(app).worker.has_auto_concurrency
     assert not merged(project(worker_concurrency=1000)).worker.has_auto_concurrency
     assert early.startswith("Tasks are acknowledged when they start") and "task_acks_late = True" in early
-    assert "-P eventlet" in pool
+    assert merged(app).worker.pool == "eventlet"
     assert idle.startswith("These Celery settings have no effect: worker_state_db (")
     [vain] = startup_notes(
         merged(project(task_acks_late=True, worker_concurrency=4), environ={"GREENWORKER_TASK_MAX_RETRIES": "5"}),
