@@ -25,8 +25,8 @@ examples:
   greenworker worker -A mysite.settings                    run Django's tasks
 
 signals:
-  TERM  warm shutdown: stop consuming, wait up to [worker] shutdown_timeout
-        for running tasks, then requeue the rest
+  TERM  warm shutdown: stop consuming, and wait for running tasks. Those that
+        exceed [worker] shutdown_timeout are interrupted
   INT   warm shutdown; a second INT makes it cold
   QUIT  cold shutdown: requeue running tasks immediately
   TSTP  quiet: stop consuming, but keep running the current tasks
@@ -55,8 +55,8 @@ to start a Celery project, go by the pool that it uses:
       greenworker doctor says which of them could run in green threads.
   greenworker worker -A proj -P gevent -c 500
       gevent or eventlet: keep your flags.
-  greenworker worker -A proj -P gevent --thread-safe -c 100
-      threads: tasks run in green threads, and hard time limits begin to apply.
+  greenworker worker -A proj -P threads -c 20
+      threads: keep your flags. -P gevent --thread-safe can run more at once.
 
 common options:
   -A, --app MODULE[:NAME]   the app; Django's tasks need none beside manage.py
