@@ -2,6 +2,8 @@
 
 There is one SQLite file per node name, in the state directory. Rules:
 
+* Each owner (worker/state_owner.py) has its own tables in the file, whose names start with its prefix. The first owner's
+  prefix is empty, so it inherits the tables of releases up to 0.11.0, and those can still read its state.
 * A change is on disk by the time the call that makes it returns. It is written in the caller's greenlet, because a row
   takes 50 us, less than handing it to another thread. Writes of thousands of rows yield between chunks.
 * A file error never stops a task. It is logged once, the worker continues in memory, and the file catches up as soon as
@@ -15,9 +17,11 @@ import json
 import logging
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 from urllib.parse import quote
+from uuid import uuid4
 
 from kombu.clocks import LamportClock
 
@@ -30,6 +34,7 @@ from greenworker.execution.revocations import Revocations
 from greenworker.execution.state_table import StateTable
 from greenworker.settings.state import state_directory
 from greenworker.settings.state_files import Purpose
+from greenworker.worker.state_owner import StateOwner
 
 if TYPE_CHECKING:
     from greenworker.worker.controller import WorkController
@@ -37,8 +42,10 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 STATE_FILE = Purpose("state of this node", "[worker] state_directory")
-LOCK_TIMEOUT = 1.0  # seconds; short, since only another worker with the same name could hold the lock
+LOCK_TIMEOUT = 1.0  # seconds; short, since only another worker with the same name holds the lock
 CHUNK = 200  # rows per transaction
+OWNERS = "owners"  # the table of all owners, by prefix
+MAX_OWNERS = 100  # a further one replaces the owner whose worker has not started for longest
 SAVE_INTERVAL = 10.0  # seconds between saves of the logical clock
 # Added to the clock when it is saved. It exceeds any advance between saves, so a crash never sets the clock back.
 CLOCK_AHEAD = 1_000_000
@@ -58,6 +65,8 @@ SCHEMA = Schema(
         )""",
     ),
 )
+_SELECT = "SELECT key, value FROM kept WHERE name = ? ORDER BY position"
+_PUT = "INSERT OR REPLACE INTO kept (name, key, value) VALUES (?, ?, ?)"
 
 
 def state_file(directory: Path, hostname: str) -> Path:
@@ -68,8 +77,10 @@ def state_file(directory: Path, hostname: str) -> Path:
 class StateFile:
     """The state file and the StateTables stored in it. Any greenlet or thread may change the tables."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, owner: StateOwner) -> None:
         self.path = path
+        self._owner = owner
+        self._prefix = ""  # set by ``open``
         self._tables: dict[str, StateTable] = {}
         self._database: Database | None = None  # None if it is closed or cannot be opened
         self._stale = False  # the file is missing some changes
@@ -109,9 +120,11 @@ class StateFile:
             (result,) = database.read("PRAGMA quick_check(1)")[0]
             if result != "ok":
                 raise ValueError(result)
-            entries: dict[str, dict[str, Any]] = {name: {} for name in self._tables}
-            for name, key, value in database.read("SELECT name, key, value FROM kept ORDER BY position"):
-                entries.setdefault(name, {})[key] = json.loads(value)
+            self._prefix = _register(database, self._owner)
+            entries: dict[str, dict[str, Any]] = {}
+            for name in self._tables:
+                rows = database.read(_SELECT, (self._prefix + name,))
+                entries[name] = {key: json.loads(value) for key, value in rows}
         except BaseException:
             database.close()
             raise
@@ -143,7 +156,8 @@ class StateFile:
             if self._stale:
                 self._write_all(self._database)
             else:
-                _change(self._database, [(name, key) for key in removed], _rows(name, put))
+                full_name = self._prefix + name
+                _change(self._database, [(full_name, key) for key in removed], _rows(full_name, put))
         except FILE_ERRORS as exc:
             if not self._stale:
                 logger.error(
@@ -159,9 +173,30 @@ class StateFile:
         """Rewrite all entries, and only then delete the old rows, so that a kill in between loses nothing."""
         (before,) = database.read("SELECT coalesce(max(position), 0) FROM kept")[0]
         for name, table in self._tables.items():
-            _change(database, (), _rows(name, dict(table.entries)))
+            _change(database, (), _rows(self._prefix + name, dict(table.entries)))
+        old_rows = [(self._prefix + name, before) for name in self._tables]
         with database.transaction() as connection:
-            connection.execute("DELETE FROM kept WHERE position <= ?", (before,))
+            connection.executemany("DELETE FROM kept WHERE name = ? AND position <= ?", old_rows)
+
+
+def _register(database: Database, owner: StateOwner) -> str:
+    """Store the owner's current addresses, and return its prefix."""
+    with database.transaction() as connection:
+        rows = connection.execute(_SELECT, (OWNERS,)).fetchall()
+        owners = {prefix: StateOwner(**json.loads(value)) for prefix, value in rows}
+        prefix = next((prefix for prefix, known in owners.items() if known.matches(owner)), None)
+        if prefix is None:
+            prefix = f"{uuid4().hex[:12]}/" if owners else ""
+            if len(owners) >= MAX_OWNERS:
+                _forget(connection, next(iter(owners)))
+        connection.execute(_PUT, (OWNERS, prefix, json.dumps(asdict(owner))))
+    return prefix
+
+
+def _forget(connection: sqlite3.Connection, prefix: str) -> None:
+    """Delete an owner and its tables."""
+    connection.execute("DELETE FROM kept WHERE name = ? AND key = ?", (OWNERS, prefix))
+    connection.execute("DELETE FROM kept WHERE substr(name, 1, instr(name, '/')) = ? AND name <> ?", (prefix, OWNERS))
 
 
 def _is_corruption(exc: Exception) -> bool:
@@ -182,7 +217,7 @@ def _change(database: Database, removed: Sequence[tuple[str, str]], put: Iterato
             connection.executemany("DELETE FROM kept WHERE name = ? AND key = ?", removed)
     while chunk := list(itertools.islice(put, CHUNK)):
         with database.transaction() as connection:
-            connection.executemany("INSERT OR REPLACE INTO kept (name, key, value) VALUES (?, ?, ?)", chunk)
+            connection.executemany(_PUT, chunk)
         if len(chunk) == CHUNK:
             yield_to_hub()
 
@@ -194,7 +229,8 @@ class StateDB(Step["WorkController"]):
     requires: ClassVar[tuple[str, ...]] = ("timer",)
 
     def create(self, parent: WorkController) -> None:
-        self._file = StateFile(state_file(state_directory(parent.settings), parent.hostname))
+        path = state_file(state_directory(parent.settings), parent.hostname)
+        self._file = StateFile(path, StateOwner.of(parent.app, parent.settings))
         self.revocations = Revocations(self._file.table("revoked"), self._file.table("revoked_stamps"))
         self.paused_queues = self._file.table("paused_queues")
         self.changed_at = self._file.table("told")  # see ControlState in consumer/consumer

@@ -4,9 +4,10 @@ import resource
 import sys
 
 from greenworker.worker.state_db import StateFile
+from greenworker.worker.state_owner import StateOwner
 
 logging.basicConfig(stream=sys.stdout, format="%(levelname)s %(message)s")
-file = StateFile(pathlib.Path(sys.argv[1]))
+file = StateFile(pathlib.Path(sys.argv[1]), StateOwner("shop", ["redis localhost/"]))
 revoked, paused = file.table("revoked"), file.table("paused")
 file.open()
 revoked.put({"before": True, "gone": True})

@@ -12,13 +12,15 @@ import pytest
 from greenworker.app.app import App
 from greenworker.settings import load_settings
 from greenworker.worker.controller import WorkController
-from greenworker.worker.state_db import CLOCK_AHEAD, SAVE_INTERVAL, StateDB, StateFile
+from greenworker.worker.state_db import CLOCK_AHEAD, MAX_OWNERS, SAVE_INTERVAL, StateDB, StateFile
+from greenworker.worker.state_owner import StateOwner
 from greenworker.worker.steps import STEPS
 from tests.support.bootsteps.stress import stress_step_state
 from tests.support.greenproc import run_python
 from tests.support.programs import load_program
 
 MakeController = Callable[[], WorkController]
+OWNER = StateOwner("shop", ["redis localhost/"])
 
 
 @pytest.fixture
@@ -132,14 +134,14 @@ def damage_text(path: Path) -> None:
 def test_corrupt_file_is_moved_aside_and_logged(
     damage: Callable[[Path], None], path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    file = StateFile(path)
+    file = StateFile(path, OWNER)
     revoked = file.table("revoked")
     file.open()
     revoked.put({f"task {number}": True for number in range(500)})
     file.close()
     damage(path)
 
-    file = StateFile(path)
+    file = StateFile(path, OWNER)
     revoked = file.table("revoked")
     file.open()
     assert revoked.entries == {}
@@ -154,7 +156,7 @@ def test_corrupt_file_is_moved_aside_and_logged(
 
 def test_unusable_state_directory_is_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "state").write_text("a file where the folder should be")
-    file = StateFile(tmp_path / "state" / "shop@host.state.db")
+    file = StateFile(tmp_path / "state" / "shop@host.state.db", OWNER)
     revoked = file.table("revoked")
     file.open()
     for number in range(3):
@@ -175,3 +177,61 @@ def test_full_disk_is_logged_once_and_writes_catch_up(path: Path) -> None:
     assert "is lost if this worker exits" in said[0]
     assert written(path, "revoked") == ["before", "meanwhile 0", "meanwhile 1", "meanwhile 2", "after"]
     assert written(path, "paused") == ["mail"]
+
+
+def owner_of(url: str, name: str = "shop") -> StateOwner:
+    settings = load_settings(overrides={("broker", "url"): url}, environ={})
+    with App(name, settings=settings, set_as_current=False) as app:
+        return StateOwner.of(app, settings)
+
+
+def visit(path: Path, owner: StateOwner, *keys: str) -> list[str]:
+    """Return the keys that ``owner`` finds, and add ``keys``."""
+    with closing(StateFile(path, owner)) as file:
+        table = file.table("revoked")
+        file.open()
+        found = list(table.entries)
+        table.put(dict.fromkeys(keys, True))
+    return found
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_same"),
+    [
+        ("amqp://shop:secret@one/shop", "pyamqp://other:new@ONE:5672/shop?heartbeat=5", True),
+        ("amqp://one//", "amqp://two/%2F;amqp://one", True),
+        ("amqp://one/shop", "amqp://one/blog", False),
+        ("amqp://one", "redis://one", False),
+        ("redis://:secret@one", "rediss://:new@one:6379/0", True),
+        ("redis://one/0", "redis://one/1", False),
+        ("redis://one:6379", "redis://one:6380", False),
+        ("sentinel://a;sentinel://b/0?master_name=m", "sentinel://c;sentinel://b/0?master_name=m", True),
+        ("sentinel://a/0?master_name=shop", "sentinel://a/0?master_name=blog", False),
+        ("postgresql://u:secret@one/shop", "postgresql://two,one/shop?password=secret", True),
+        ("postgresql:///?dbname=shop", "postgresql:///?dbname=blog", False),
+        ("sqlite:////one/broker.db", "sqlite:////two/broker.db", False),
+    ],
+)
+def test_state_belongs_to_a_broker(path: Path, before: str, after: str, is_same: bool) -> None:
+    visit(path, owner_of(before), "a")
+    assert visit(path, owner_of(after)) == (["a"] if is_same else [])
+    assert b"secret" not in path.read_bytes()
+
+
+def test_state_belongs_to_an_app_and_follows_its_failover_list(path: Path) -> None:
+    visit(path, owner_of("amqp://one"), "of shop")
+    assert visit(path, owner_of("amqp://one", "blog"), "of blog") == []
+    visit(path, owner_of("amqp://one;amqp://two"))
+    assert visit(path, owner_of("amqp://two")) == ["of shop"]
+    assert visit(path, owner_of("amqp://one", "blog")) == ["of blog"]
+
+
+def test_the_owner_that_has_not_started_for_longest_is_forgotten(path: Path) -> None:
+    first, second, *others = (StateOwner(str(number), ["redis one/"]) for number in range(MAX_OWNERS + 1))
+    visit(path, first, "of first")
+    visit(path, second, "of second")
+    for owner in others:
+        visit(path, owner)
+    assert written(path, "revoked") == []
+    assert visit(path, second) == ["of second"]
+    assert len(written(path, "owners")) == MAX_OWNERS
