@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
+from typing import cast
 
+from greenworker.app import workflow
 from greenworker.app.client import Client
 from greenworker.app.options import SendOptions, check_names
 from greenworker.app.send import workflows
+from greenworker.app.send.messages import send_options
+from greenworker.app.send.routes import DESTINATION_KEYS, route
 from greenworker.app.signature import Callee, Signature
 from greenworker.base.records import record
 from greenworker.broker.publisher import Outgoing
@@ -37,6 +41,20 @@ class PeriodicTask:
         args, kwargs, options = self.call.merged()
         return app.prepare_all(self.call.task, args, kwargs, {**options, "task_id": task_id(self.name, at)})
 
+    def destination(self, app: Client) -> str:
+        """Return where the call goes, or the first task of a workflow. Errors from the project's code propagate."""
+        name = self.call.task
+        args, kwargs, options = self.call.merged()
+        if self.call.subtask_type is not None:
+            first = next(workflow.first_tasks(workflow.normalize(self.call)))
+            name, args, kwargs, options = first["task"], first["args"], first["kwargs"], first["options"]
+        routed = route(app.router, app.settings.routes, name, args, kwargs, options)
+        given = {key: options[key] for key in DESTINATION_KEYS if key in options}
+        merged = send_options(name, app.tasks.find(name), cast(SendOptions, given), routed)
+        if merged.get("exchange") and not merged.get("queue"):
+            return f"{merged['exchange']} {merged.get('routing_key') or ''}"
+        return merged.get("queue") or merged.get("routing_key") or app.settings.task.default_queue
+
 
 def task_id(name: str, at: datetime) -> str:
     """Return the task id for one due time. It is the same on all nodes, so duplicates can be detected."""
@@ -53,6 +71,10 @@ class ProjectScheduler(PeriodicTask):
     def run(self, wait: Callable[[float], bool]) -> None:
         """Send what is due, and call ``wait`` with the seconds to pause, until that returns False."""
         raise NotImplementedError
+
+    def destination(self, app: Client) -> str:
+        """Return the default queue, because only the scheduler knows its entries."""
+        return app.settings.task.default_queue
 
 
 def new_periodic_task(

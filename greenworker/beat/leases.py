@@ -1,7 +1,8 @@
 """Decides which periodic tasks this node sends. An app can have several leases, each with its own task list.
 
 Nodes with the same app name do not always have the same periodic tasks: two projects may both use ``App("config")``,
-one project may have two INI files, and a new release may add a task while the old release is still running.
+one project may have two INI files, and a new release may add a task while the old release is still running. Two sites
+of one project may have the same tasks, but their own queues, so a task is also known by its destination.
 
 Invariants:
 
@@ -35,19 +36,27 @@ ORPHAN_PREFIX = "\x1fleft "
 ORPHAN_TIMEOUT = 60  # seconds; an orphan not adopted by then counts as removed, and restarts if it returns
 # How many times a held lease's list must be found empty before its holder is assumed to have nothing to send.
 MAX_EMPTY_READS = 4
+# The destination of a task that was listed by a release up to 0.11.0, or whose router has failed. It matches any other.
+UNKNOWN = ""
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")  # a memory address in a repr, which differs between processes
 Metadata = Mapping[str, Progress]
 
 
 @record
 class NodeProfile:
-    """What all periodic tasks of a node share: the default queue and, if known, the project.
+    """A node's default queue, its project if that is known, and the destination of each periodic task by name.
 
     The project is known when several projects share the embedded broker (app/project.py).
     """
 
     queue: str
     project: str = ""
+    destinations: Mapping[str, str] = field(default_factory=dict)
+
+    def agrees(self, name: str, destinations: Mapping[str, str]) -> bool:
+        """Return False if this node sends the task ``name`` elsewhere than ``destinations`` says."""
+        ours, theirs = self.destinations.get(name, UNKNOWN), destinations.get(name, UNKNOWN)
+        return ours == theirs or UNKNOWN in (ours, theirs)
 
     def digest(self, task: PeriodicTask) -> str:
         """Return a digest that distinguishes tasks with the same name: two projects may both have a ``cleanup``."""
@@ -72,6 +81,7 @@ class TaskList:
     ``progress``: the progress of the tasks that the holder sends. ``calls``: their digests, or None if an older version
     wrote the list. ``queue``: the holder's default queue. ``orphans``: see the module docstring. ``orphaned_at``: when
     they were orphaned, in Unix seconds. ``variants``: each task's variant digest, or None as for ``calls``.
+    ``destinations`` and ``orphan_destinations`` are by name, and empty if an older version wrote the list.
     """
 
     progress: Mapping[str, Progress]
@@ -80,6 +90,8 @@ class TaskList:
     orphans: Mapping[str, Progress] = field(default_factory=dict)
     orphaned_at: int = 0
     variants: frozenset[str] | None = None
+    destinations: Mapping[str, str] = field(default_factory=dict)
+    orphan_destinations: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
     def of(cls, store: BeatStore) -> TaskList:
@@ -100,6 +112,8 @@ class TaskList:
             orphans,
             stored[METADATA_KEY].done,
             variants,
+            holder_info.get("destinations", {}),
+            holder_info.get("orphan_destinations", {}),
         )
 
     @property
@@ -108,8 +122,17 @@ class TaskList:
         return not self.progress and self.calls is None
 
     def has(self, task: PeriodicTask, profile: NodeProfile) -> bool:
-        """Return whether the task is listed. Older versions store no digests, so their lists match by name alone."""
+        """Return whether the task is listed."""
+        return self.has_call(task, profile) and profile.agrees(task.name, self.destinations)
+
+    def has_call(self, task: PeriodicTask, profile: NodeProfile) -> bool:
+        """Like ``has``, for any destination. Older versions store no digests, so their lists match by name alone."""
         return task.name in self.progress and (self.calls is None or profile.digest(task) in self.calls)
+
+    def orphan(self, task: PeriodicTask, profile: NodeProfile, now: int) -> Progress | None:
+        """Return the task's progress if it is an orphan that can still be adopted."""
+        is_adoptable = now - self.orphaned_at <= ORPHAN_TIMEOUT and profile.agrees(task.name, self.orphan_destinations)
+        return self.orphans.get(task.name) if is_adoptable else None
 
     def metadata(
         self, taken: Sequence[PeriodicTask], sent: Sequence[PeriodicTask], profile: NodeProfile, now: int
@@ -119,16 +142,34 @@ class TaskList:
         All other listed tasks become orphans, except those that the new holder has ``taken`` to send under any lease.
         """
         names = {task.name for task in taken}
-        orphans = {name: each for name, each in self.progress.items() if name not in names}
+
+        def not_taken(listed: Mapping[str, Progress], destinations: Mapping[str, str]) -> dict[str, Progress]:
+            ours = {name for name in names if profile.agrees(name, destinations)}
+            return {name: each for name, each in listed.items() if name not in ours}
+
+        orphans = not_taken(self.progress, self.destinations)
+        orphan_destinations = {name: self.destinations.get(name, UNKNOWN) for name in orphans}
         orphaned_at = now if orphans else self.orphaned_at
         if now - self.orphaned_at <= ORPHAN_TIMEOUT:
-            orphans = {**{name: each for name, each in self.orphans.items() if name not in names}, **orphans}
-        calls, variants = " ".join(map(profile.digest, sent)), " ".join(map(_variant, sent))
-        holder_info = json.dumps({"calls": calls, "queue": profile.queue, "variants": variants})
+            for name, each in not_taken(self.orphans, self.orphan_destinations).items():
+                orphans.setdefault(name, each)
+                orphan_destinations.setdefault(name, self.orphan_destinations.get(name, UNKNOWN))
+        holder_info = {
+            "calls": " ".join(map(profile.digest, sent)),
+            "queue": profile.queue,
+            "variants": " ".join(map(_variant, sent)),
+            "destinations": {task.name: profile.destinations.get(task.name, UNKNOWN) for task in sent},
+            "orphan_destinations": orphan_destinations,
+        }
         return {
-            METADATA_KEY: Progress(orphaned_at, 0, holder_info),
+            METADATA_KEY: Progress(orphaned_at, 0, json.dumps(holder_info)),
             **{f"{ORPHAN_PREFIX}{name}": each for name, each in orphans.items()},
         }
+
+
+def _keep_latest(found: dict[str, Progress], name: str, progress: Progress | None) -> None:
+    if progress is not None and (name not in found or found[name].done < progress.done):
+        found[name] = progress
 
 
 class Leases:
@@ -138,7 +179,7 @@ class Leases:
     * ``tasks``: the periodic tasks that this node sends.
     * ``unsent``: tasks that no node sends, because all leases are held.
     * ``lost``: whether the last ``lead`` found that another node had taken over this node's lease.
-    * ``sent_to_other_queue``: tasks that another node sends to a different default queue, ``other_queue``.
+    * ``sent_to_other_queue``: tasks that a node of an older version sends, whose default queue is ``other_queue``.
     * ``sent_differently``: tasks that another node sends with different arguments, options or schedules.
     """
 
@@ -210,7 +251,7 @@ class Leases:
         if not self._is_relevant(listed):
             self._release([number])
         found = {task.name for task in missing if listed.has(task, self._profile)}
-        if found and listed.queue not in {None, self._profile.queue}:
+        if found and not listed.destinations and listed.queue not in {None, self._profile.queue}:
             self.sent_to_other_queue = [task for task in missing if task.name in found]
             self.other_queue = str(listed.queue)
         if listed.variants is not None:
@@ -223,9 +264,12 @@ class Leases:
 
         It is not final if another node has been sending some of them. That node will see our list before it sends
         again, so call ``begin``, wait a while, and load the progress again.
+
+        A task without progress may have moved to another queue, so it continues from that of its old destination.
         """
         assert self.held is not None
         found: dict[str, Progress] = {}
+        elsewhere: dict[str, Progress] = {}
         final = True
         self._to_clear = {}
         for number in range(MAX_LEASES):
@@ -234,12 +278,12 @@ class Leases:
             if number > self.held and listed.is_unused:
                 break
             for task in self.tasks:
-                known = (
-                    listed.progress.get(task.name) if number == self.held or listed.has(task, self._profile) else None
-                )
-                known = known or (listed.orphans.get(task.name) if now - listed.orphaned_at <= ORPHAN_TIMEOUT else None)
-                if known is not None and (task.name not in found or found[task.name].done < known.done):
-                    found[task.name] = known
+                is_listed = number == self.held or listed.has_call(task, self._profile)
+                known = listed.progress.get(task.name) if is_listed else None
+                if not self._profile.agrees(task.name, listed.destinations):
+                    _keep_latest(elsewhere, task.name, known)
+                    known = None
+                _keep_latest(found, task.name, known or listed.orphan(task, self._profile, now))
             if number == self.held:
                 self._metadata = listed.metadata(self.tasks, self.tasks, self._profile, now)
             elif number > self.held and self._has_any(listed, self.tasks):
@@ -247,7 +291,7 @@ class Leases:
                     self._to_clear[number] = listed.metadata(self.tasks, (), self._profile, now)
                 else:
                     final = False
-        return found, final
+        return {**elsewhere, **found}, final
 
     def begin(self, progress: Mapping[str, Progress]) -> bool:
         """Write our task list. Return False without writing if the lease was lost."""

@@ -20,7 +20,7 @@ from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.clock import Clock
 from greenworker.base.threads import LoopThread, Pacer
 from greenworker.beat.delegation import SchedulerThread
-from greenworker.beat.leases import MAX_LEASES, Leases, NodeProfile
+from greenworker.beat.leases import MAX_LEASES, UNKNOWN, Leases, NodeProfile
 from greenworker.beat.timetable import Due, Timetable, periodic_tasks
 from greenworker.broker.beat import BeatOptions, BeatStore, Progress, Tick
 from greenworker.broker.publisher import Outgoing
@@ -51,8 +51,17 @@ def beat_store(app: App, *, create: bool = False, lease: int = 0) -> BeatStore:
 
 def leases(app: App, first: BeatStore, tasks: Sequence[PeriodicTask], *, create: bool = False) -> Leases:
     """Return the leases under which ``tasks`` are sent. ``first`` is the store of lease 0."""
-    profile = NodeProfile(app.settings.task.default_queue, "" if app.project is None else app.project.name)
+    project = "" if app.project is None else app.project.name
+    destinations = {task.name: _destination(app, task) for task in tasks}
+    profile = NodeProfile(app.settings.task.default_queue, project, destinations)
     return Leases(first, lambda lease: beat_store(app, create=create, lease=lease), tasks, profile)
+
+
+def _destination(app: App, task: PeriodicTask) -> str:
+    try:
+        return task.destination(app)
+    except Exception:  # a user's router may fail, which is logged when the task is due
+        return UNKNOWN
 
 
 class Scheduler:
@@ -220,7 +229,7 @@ class Scheduler:
             missing = (
                 f"another node sends these periodic tasks of {name} to queue {self._leases.other_queue} instead of "
                 f"{self._app.settings.task.default_queue}, this node's default queue: {_format_names(elsewhere)}. If "
-                "that node belongs to another project, give each project its own app name"
+                "that node belongs to another site or project, upgrade its greenworker, and both will send theirs"
             )
         elif self._leases.sent_differently:
             missing = (

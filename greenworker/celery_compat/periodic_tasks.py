@@ -15,7 +15,7 @@ import re
 import sys
 import uuid
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any, cast
 
@@ -27,7 +27,7 @@ from dateutil.tz import tzlocal  # type: ignore[import-untyped]
 from greenworker.app import workflow
 from greenworker.app.client import Client
 from greenworker.app.periodic import PeriodicTask, task_id
-from greenworker.app.send.routes import configured_route, merge_options
+from greenworker.app.send.routes import DESTINATION_KEYS, configured_route, merge_options
 from greenworker.app.signature import Signature
 from greenworker.base import units
 from greenworker.base.records import record
@@ -157,6 +157,7 @@ class CeleryPeriodicTask(PeriodicTask):
     """A Celery beat entry. Its task ids are UUIDs, as in Celery, because projects may store them in UUID columns."""
 
     entry: Any = None
+    _destination: list[str] = field(default_factory=list, compare=False)  # empty until it is known
 
     def messages(self, app: Client, at: datetime) -> Sequence[Outgoing]:
         """See PeriodicTask.messages."""
@@ -165,6 +166,21 @@ class CeleryPeriodicTask(PeriodicTask):
         if not messages:
             logger.info("Beat: %s is due, but its apply_async sent no message", self.name)
         return messages
+
+    def destination(self, app: Client) -> str:
+        """See PeriodicTask.destination. The project's routers are asked only once, because they may count calls."""
+        if not self._destination:
+            self._destination.append(self._route(cast(CeleryClient, app)))
+        return self._destination[0]
+
+    def _route(self, app: CeleryClient) -> str:
+        celery, entry = app.celery, self.entry
+        task = celery.tasks.get(entry.task)
+        own = {key: value for key in DESTINATION_KEYS if (value := getattr(task, key, None))}
+        given = merge_options(configured_route(app.settings.routes, entry.task), entry.options)
+        route = celery.amqp.router.route({**own, **given}, entry.task, entry.args, entry.kwargs, task)
+        parts = (getattr(route.get(key), "name", route.get(key)) for key in DESTINATION_KEYS)
+        return " ".join(str(part) for part in parts if part)
 
     def _build_messages(self, app: CeleryClient, at: datetime) -> Sequence[Outgoing]:
         """Build the messages that Celery's beat would send.
@@ -182,9 +198,10 @@ class CeleryPeriodicTask(PeriodicTask):
     def _options(self, app: CeleryClient, at: datetime) -> dict[str, Any]:
         """Return the entry's options, merged over those of ``[route PATTERN]``.
 
-        The task id is the same on all nodes, so that duplicates are detected.
+        The task id is the same on all nodes, so that duplicates are detected. Sites with their own queues get
+        different ones, because they may share a result backend.
         """
-        text = f"{app.name} {task_id(self.name, at)} {at.microsecond}"
+        text = f"{app.name} {task_id(self.name, at)} {at.microsecond} {self.destination(app)}"
         routed = configured_route(app.settings.routes, self.entry.task)
         options = {"task_id": str(uuid.uuid5(uuid.NAMESPACE_OID, text)), **merge_options(routed, self.entry.options)}
         options["headers"] = dict(options.get("headers") or {})  # copied because Celery adds its own

@@ -123,12 +123,36 @@ def test_interoperates_with_older_node_and_its_stored_progress(nodes: Nodes) -> 
     old.close()
 
 
-def test_task_sent_to_another_default_queue_is_logged(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
-    """This may be two copies of an example project or two INI files of one project. Only the user can tell."""
+def sent(node: Scheduler) -> list[str]:
+    """Return the names of the periodic tasks that the node has sent at the current time."""
+    now = int(node._clock.utcnow().timestamp())
+    return sorted(name for name, progress in node._progress.items() if progress.sent == now)
+
+
+@pytest.mark.parametrize("call", [Signature("tasks.tick"), Signature("tasks.tick") | Signature("tasks.tock")])
+def test_sites_with_their_own_queues_both_send_a_task(nodes: Nodes, call: Signature) -> None:
+    shop, blog, standby = (nodes.start(queue=queue, tick=call) for queue in ("celery", "blog", "blog"))
+    assert nodes.next() == ["tasks.tick"]
+    assert (sent(shop), sent(blog), sent(standby)) == (["tick"], ["tick"], [])
+
+
+def test_a_site_keeps_its_progress_when_another_takes_its_lease(nodes: Nodes) -> None:
+    tasks = {"tick": "tasks.tick", "common": Signature("tasks.common").set(queue="common")}
+    shop = nodes.start(**tasks)
+    blog = nodes.start(queue="blog", **tasks)
+    assert nodes.next() == ["tasks.tick"]
+    nodes.stop(shop)
+    assert nodes.next(turns=2) == []
+    assert (blog._leases.held, sent(blog)) == (0, ["common", "tick"])
+    nodes.start(**tasks)
+    assert nodes.next() == ["tasks.tick"] * 2, "the one that it has missed, too"
+
+
+def test_a_task_that_moves_to_another_queue_keeps_its_progress(nodes: Nodes) -> None:
+    nodes.stop(nodes.start(queue="old", tick="tasks.tick"))
+    nodes.clock.advance(10)
     nodes.start(tick="tasks.tick")
-    nodes.start(queue="blog", tick="tasks.tick")
-    nodes.next()
-    assert "instead of blog, this node's default queue: tick. If that node belongs to another project" in caplog.text
+    assert nodes.next() == ["tasks.tick"] * 2
 
 
 def test_conflicting_task_definition_is_logged(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
@@ -137,7 +161,7 @@ def test_conflicting_task_definition_is_logged(nodes: Nodes, caplog: pytest.LogC
     nodes.start(**same)
     assert nodes.next() == ["tasks.report", "tasks.same"]
     assert "not sent" not in caplog.text and "no node sends" not in caplog.text and "instead of" not in caplog.text
-    for other in (Signature("tasks.report", ("us",)), same["report"].set(queue="blog")):
+    for other in (Signature("tasks.report", ("us",)), same["report"].set(priority=3)):
         caplog.clear()
         nodes.start(**{**same, "report": other})
         assert "this node's versions are not sent: report. Unless" in caplog.text
