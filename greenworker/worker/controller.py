@@ -92,6 +92,8 @@ class TaskExecution(Protocol):
 
     def blame(self, task_id: str) -> None: ...
 
+    def excuse_death(self) -> None: ...
+
 
 class FromStep(Generic[T]):
     """An attribute of the worker that the boot step ``step`` owns, under the same name."""
@@ -403,6 +405,8 @@ class WorkController:
         if signum in PAUSE_SIGNALS:
             self.is_told_to_pause = signum is signal.SIGTSTP
         mode = self._guardian_signals.mode_for(signum)
+        if mode is not None:
+            self.execution.excuse_death()
         return None if mode is None else self.shutdown.start_deadline(mode)
 
     def on_ready(self, consumer: Consumer) -> None:

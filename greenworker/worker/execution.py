@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -17,12 +17,13 @@ from kombu.clocks import LamportClock
 from greenworker.app.limits import limits_of
 from greenworker.app.services import failed_store, open_broadcasts, start_log
 from greenworker.app.task_sections import fixed_time_limits, has_history, prepare_tasks
-from greenworker.base.resources import available_bytes
+from greenworker.base.resources import available_bytes, resident_bytes
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import Delivery
 from greenworker.broker.events import EventBuffer, EventDispatcher
 from greenworker.broker.replacer import Replacer
 from greenworker.consumer.strategy import TaskServices
+from greenworker.errors import BrokerError, StateFolderError
 from greenworker.execution.early_acks import EarlyAcks
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.interruption import TimedCalls
@@ -33,6 +34,7 @@ from greenworker.execution.request import Request, Stage
 from greenworker.execution.settlement import Settler
 from greenworker.execution.subprocesses import track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
+from greenworker.green.stacks import log_without_locks
 from greenworker.green.switch_timer import SwitchTimer
 from greenworker.green.thread_jobs import attribute_jobs_to_submitters
 from greenworker.integrations.django.release import uses_django
@@ -225,6 +227,24 @@ class Execution:
     def blame(self, task_id: str) -> None:
         """Record that this task is why the process exits: see PoisonDetector.blame. Called from a native thread."""
         self.poison_detector.blame(task_id, self._worker.ledger.at(Stage.RUNNING), start_log(self._worker.settings))
+
+    def excuse_death(self) -> None:
+        """Keep a kill from now on from counting against the running tasks. Takes no lock, and does not wait."""
+        detector, max_memory = self.poison_detector, self._worker.settings.worker.max_memory
+        # The supervisor also sends SIGTERM for max_memory, and a task that goes on growing is to blame then.
+        if detector.is_excused or (max_memory is not None and resident_bytes() > max_memory):
+            return
+        detector.is_excused = True
+        if detector.running:
+            self._worker.backend.original("_thread", "start_new_thread")(self._write_excuses, ())
+
+    def _write_excuses(self) -> None:
+        try:
+            with closing(start_log(self._worker.settings)) as log:
+                self.poison_detector.excuse(log)
+        except (BrokerError, StateFolderError) as exc:
+            text = "If this worker is killed, that will count as a crash of its running tasks: %s"
+            log_without_locks(self._worker.backend.original("select", "poll"), logger, logging.WARNING, text, exc)
 
     def _is_limited(self, name: str) -> bool:
         """Return whether a task has a ``max_running``, from its code, the settings or remote control."""

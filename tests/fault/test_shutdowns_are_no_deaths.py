@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import signal
+import time
+
 import pytest
 
 from greenworker.errors import EXIT_PUT_BACK
 from tests.support.polling import wait_until
-from tests.support.scene import OpenScene
+from tests.support.projects.sites import site_worker
+from tests.support.scene import BROKERS, OpenScene
 
 
 @pytest.mark.full
@@ -20,3 +24,30 @@ def test_shutdowns_do_not_count_as_crashes(open_scene: OpenScene) -> None:
             wait_until(lambda number=number: len(scene.ids("begin")) == number, what="the task to begin again")
             assert worker.stop() == EXIT_PUT_BACK
     assert scene.waiting() == 1 and scene.ids("begin") == [task] * 4
+
+
+KILLED_DEPLOYS = 4  # one more than max_crashes
+FLAGS = {
+    "child": (),
+    "green": ("-P", "gevent"),
+    "blocking": ("-P", "gevent"),
+    "supervised": ("--processes", "1"),
+}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("how", FLAGS)
+@pytest.mark.parametrize("broker", BROKERS)
+def test_a_death_after_sigterm_does_not_count_as_a_crash(open_scene: OpenScene, broker: str, how: str) -> None:
+    scene = open_scene(broker)
+    [task] = scene.send("sites.long", how == "blocking")
+    for number in range(1, KILLED_DEPLOYS + 1):
+        with site_worker(scene, *FLAGS[how]) as worker:
+            wait_until(lambda number=number: len(scene.ids("begin")) == number, what="the task to begin again")
+            worker.send(signal.SIGTERM)
+            time.sleep(1.0)  # the grace period of the deploy
+            worker.kill()
+    (scene.folder / "enough").touch()
+    with site_worker(scene, *FLAGS[how]) as worker:
+        wait_until(lambda: scene.ids("end") == [task], what="the task to end")
+    assert "in isolation" not in worker.output

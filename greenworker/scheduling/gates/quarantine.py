@@ -14,6 +14,7 @@ So:
   tasks run first, without it and without other suspects. If the process survives, the presumed task is dead-lettered.
   If not, it becomes a suspect again.
 * The crash of a child process counts as a death for the one task that it ran.
+* No death counts once the worker has been told to stop. It is then most likely the SIGKILL that ends a deploy.
 
 Suspects do not wait forever for a slow one. After ISOLATION_TIME, which doubles with each further death, the next ones
 start alongside it. A task that runs for hours therefore does not hold them up, and one that kills its process only
@@ -105,6 +106,7 @@ class PoisonDetector(Gate, Middleware):
         self._presumed: list[CrashHistory] = []
         self._isolation_timer: TimerEntry | None = None
         self._has_failed = False
+        self.is_excused = False  # deaths no longer count; written by the guardian's thread
 
     def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
         history = self._histories.get(request)
@@ -139,14 +141,14 @@ class PoisonDetector(Gate, Middleware):
             no_longer_alone = [other for other in self._overdue if other.alone]
         for each in (*no_longer_alone, history):
             each.alone = each.alone and each is history
-            self._write(each, StartRecord(each.deaths, each.alone, this_process()))
+            self._write(each, self._record(each, this_process(), alone=each.alone))
 
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
         history = self._histories.get(request)
         if history is not None:
             history.delete_record = not (request.child is not None and request.child.crashed and outcome.runs_again)
             if not history.delete_record:
-                self._write(history, StartRecord(history.deaths, True, dead_process()))
+                self._write(history, self._record(history, dead_process(), alone=True))
             self.on_release(request)
 
     def on_release(self, request: Request) -> None:
@@ -176,6 +178,25 @@ class PoisonDetector(Gate, Middleware):
             deaths = 0 if history is None else history.deaths
             is_culprit = request.id == task_id
             log.write(_key(request), StartRecord(deaths if is_culprit else deaths - 1, is_culprit, this_process()))
+
+    @property
+    def running(self) -> list[CrashHistory]:
+        """The redelivered requests that have started. Takes no lock."""
+        return [history for history in self._histories.copy().values() if history.delete_record]
+
+    def excuse(self, log: StartLog) -> None:
+        """Rewrite the records of the running tasks, after ``is_excused`` has been set.
+
+        A task may be blocking the event loop. So this takes no lock, and writes to a ``log`` that nothing else uses.
+        """
+        for history in self.running:
+            if history.request in self._histories:  # otherwise it has finished meanwhile
+                log.write(_key(history.request), self._record(history, this_process(), alone=False))
+
+    def _record(self, history: CrashHistory, process: str, *, alone: bool) -> StartRecord:
+        if self.is_excused:
+            return StartRecord(history.deaths - 1, False, process)
+        return StartRecord(history.deaths, alone, process)
 
     def close(self) -> None:
         """Close the start log."""
