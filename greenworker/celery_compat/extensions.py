@@ -135,13 +135,13 @@ class RevokedIds(LimitedSet):  # type: ignore[misc]
         self.revocations.revoke([str(item)])
 
     def __contains__(self, key: object) -> bool:
-        return key in self.revocations.by_id
+        return isinstance(key, str) and self.revocations.has(key)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.revocations.listing())
 
     def __len__(self) -> int:
-        return len(self.revocations.by_id)
+        return len(self.revocations.listing())
 
     def __bool__(self) -> bool:
         return len(self) > 0

@@ -115,7 +115,7 @@ class Mingle(ConsumerStep[Consumer]):
                 self._synced.set()
 
     def _ask(self, consumer: Consumer) -> None:
-        self._unshared, self._fetched = consumer.parts.revocations.listing()[-MAX_SHARED:], []
+        self._unshared, self._fetched = consumer.parts.revocations.recent()[-MAX_SHARED:], []
         self._checksum = consumer.parts.revocations.checksum()
         with self._connect(consumer) as connection:
             if not self._thread.stopping:

@@ -177,7 +177,7 @@ def max_running(
 def unrevoke(
     node: Node, names: Annotated[str | list[str], Argument(ID, "task ids, or stamps as HEADER=VALUE", gather=list)]
 ) -> Any:
-    """Let tasks with these ids or stamps run again. Revokes do not expire by themselves.
+    """Let tasks with these ids or stamps run again, without waiting for their revokes to expire.
 
     Tasks that were already skipped do not come back. Celery nodes do not support this command.
     """

@@ -581,10 +581,11 @@ def hello(
     extra: dict[str, Any] = {}
     if node.cluster.running and not (brief and node.cluster.members.count > BRIEF_LENGTH):
         extra["nodes"] = node.cluster.members.names
-    if brief and len(node.revocations.by_id) > BRIEF_LENGTH:
+    recent = node.revocations.recent()
+    if brief and len(recent) > BRIEF_LENGTH:
         extra["checksum"] = node.revocations.checksum()
     else:
-        extra["revoked"] = node.revocations.listing()
+        extra["revoked"] = recent
     if brief and node.revocations.is_syncing:
         extra["syncing"] = True
     if node.replaced:

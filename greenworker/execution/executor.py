@@ -202,7 +202,7 @@ class TaskExecutor:
         message = request.message
         revocations = self._revocations
         has_revocations = revocations.by_id or revocations.by_stamp
-        if has_revocations and revocations.covers(message):
+        if has_revocations and revocations.covers(message, request.delivery):
             return Revoked("revoked")
         if message.expires is not None and message.expires <= self._clock.utcnow():
             return Revoked("expired")

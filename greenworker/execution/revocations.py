@@ -1,8 +1,16 @@
 """Revoked tasks, by id and by stamped header, and how workers share them through a store on the broker.
 
-Celery's revokes expire after three hours. These do not expire: the task may have an ETA next week, or wait in a queue
-that has no consumer today. A revoke is forgotten once there are 50,000 newer ones, which also bounds memory.
-The ``unrevoke`` command undoes one, by a later entry with the prefix UNDO.
+Rules:
+
+* A revoke is *in force* in the workers that are running, and in those that start within ``revoke_expires``. It covers
+  every message with its id or stamp there, as in Celery.
+* In a worker that starts later it is *expired*, so that the id or stamp can be used again. It still covers the messages
+  that are known to have existed before it expired, such as a task that was parked until next week.
+* Releases up to 0.11.0 stored no times, neither with revokes nor with the tasks that they parked for an ETA. So a
+  revoke that is inherited from them goes on covering any message that has an ETA.
+
+A revoke is forgotten once there are 50,000 newer ones, which bounds memory. The ``unrevoke`` command undoes one, by a
+later entry with the prefix UNDO.
 
 A stamp is written as ``header=value``, as on Celery's command line.
 """
@@ -10,16 +18,21 @@ A stamp is written as ``header=value``, as on Celery's command line.
 from __future__ import annotations
 
 import logging
+import math
+import time
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from greenworker.base.threads import QueueThread
+from greenworker.broker.delivery import Delivery
 from greenworker.broker.task_stores import RevokedTasks, RevokeStore
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.execution.state_table import StateTable
 from greenworker.protocol.control_state import UNDO
 from greenworker.protocol.message import TaskMessage
+from greenworker.protocol.revoke_times import MARKER, RevokeTime, read_times, with_marker
 from greenworker.protocol.stamps import stamps_of
+from greenworker.protocol.waiting import exists_since
 
 logger = logging.getLogger(__name__)
 
@@ -30,57 +43,114 @@ STORE_TIMEOUT = 5.0  # seconds; it usually takes 10 ms, and a worker must not de
 class Revocations:
     """The revoked ids and stamps. Thread-safe.
 
-    ``by_id`` and ``by_stamp`` are read-only. While both are empty, callers can skip ``covers``.
+    ``by_id`` and ``by_stamp`` are read-only, and include expired revokes. While both are empty, callers can skip
+    ``covers``.
     """
 
-    def __init__(self, ids: StateTable | None = None, stamps: StateTable | None = None) -> None:
+    def __init__(
+        self,
+        ids: StateTable | None = None,
+        stamps: StateTable | None = None,
+        *,
+        expires: float = 0.0,
+        now: Callable[[], float] = time.time,
+    ) -> None:
+        """``expires`` is ``[cluster] revoke_expires``."""
         self._ids = ids or StateTable("revoked")
         self._stamps = stamps or StateTable("revoked_stamps")
         # Revokes that were undone, which other nodes must not bring back. They are read from the broker at each start.
         self._undone_ids, self._undone_stamps = StateTable("unrevoked"), StateTable("unrevoked_stamps")
-        self.by_id = self._ids.entries
+        # Ids that other nodes have reported. They are in force, but keep their times, or restarts would renew them.
+        self._reported_ids = StateTable("reported")
+        self._expires = expires or math.inf
+        self._now = now
+        self._in_force_since = now() - self._expires
+        self.by_id = self._ids.entries  # the values are RevokeTimes, or lists of their fields
         self.by_stamp = self._stamps.entries
         self.is_syncing = False  # other nodes may know more; consumer/mingle writes it, and ``hello`` reports it
 
+    def inherit(self) -> None:
+        """Give a time to the restored entries that have none. Call this once the tables are restored."""
+        for table in (self._ids, self._stamps):
+            table.remove(*(name for name in table.entries if name.startswith(MARKER)))
+            untimed = [name for name, value in table.entries.items() if value is True]
+            table.put(dict.fromkeys(untimed, RevokeTime(self._now(), is_inherited=True)))
+
     def revoke(self, ids: Iterable[str]) -> None:
         """Revoke the tasks with these ids, including their retries."""
-        _apply(ids, self._ids, self._undone_ids)
+        _apply(self._timed(ids), self._ids, self._undone_ids)
 
     def revoke_stamped(self, stamps: Iterable[str]) -> None:
         """Revoke the tasks that carry one of ``stamps`` (see protocol/stamps.py)."""
-        _apply(stamps, self._stamps, self._undone_stamps)
+        _apply(self._timed(stamps), self._stamps, self._undone_stamps)
 
     def merge(self, ids: Iterable[str]) -> None:
         """Add revokes learned from another node, except those that were undone."""
-        new = [each for each in ids if each not in self.by_id and each not in self._undone_ids.entries]
-        self.revoke([each for each in new if not each.startswith(UNDO)])
+        valid = [each for each in ids if not each.startswith((UNDO, MARKER)) and each not in self._undone_ids.entries]
+        expired = [each for each in valid if each in self.by_id and not self.has(each)]
+        self._reported_ids.put(dict.fromkeys(expired, True))
+        self.revoke([each for each in valid if each not in self.by_id])
 
     def load(self, stored: RevokedTasks) -> None:
         """Apply what is stored on the broker."""
-        self.revoke([each for each in _latest(stored.ids) if each not in self.by_id])
-        self.revoke_stamped([each for each in _latest(stored.stamps) if each not in self.by_stamp])
+        inherited = RevokeTime(self._now(), is_inherited=True)
+        for entries, revoked, undone in (
+            (stored.ids, self._ids, self._undone_ids),
+            (stored.stamps, self._stamps, self._undone_stamps),
+        ):
+            latest = {name.removeprefix(UNDO): (name, at) for name, at in read_times(entries, inherited)}
+            _apply([(name, at) for name, at in latest.values() if _is_news(name, at, revoked)], revoked, undone)
 
-    def covers(self, message: TaskMessage) -> bool:
+    def has(self, task_id: str) -> bool:
+        """Return whether a revoke of this id is in force."""
+        found = self.by_id.get(task_id)
+        return found is not None and (found[0] >= self._in_force_since or task_id in self._reported_ids.entries)
+
+    def covers(self, message: TaskMessage, delivery: Delivery) -> bool:
         """Return whether the task of ``message`` is revoked."""
-        if message.id in self.by_id:
+        stamps = stamps_of(message) if message.stamps and self.by_stamp else ()
+        if not stamps and message.id not in self.by_id:
+            return False
+        revokes = self._find(message.id, stamps)
+        if not revokes:
+            return False
+        if message.eta is not None and any(each.is_inherited for each in revokes):
             return True
-        return bool(message.stamps and self.by_stamp) and any(stamp in self.by_stamp for stamp in stamps_of(message))
+        return self.covers_any(message.id, stamps, exists_since(delivery.envelope))
 
-    def covers_any(self, task_id: str, stamps: Iterable[str]) -> bool:
-        """Like ``covers``, for a task of which only the id and the stamps are known."""
-        return task_id in self.by_id or any(stamp in self.by_stamp for stamp in stamps)
+    def covers_any(self, task_id: str, stamps: Iterable[str], since: float) -> bool:
+        """Like ``covers``, for a task of which the id and the stamps are known, and a Unix time at which it existed."""
+        latest = max((each.at for each in self._find(task_id, stamps)), default=None)
+        if latest is None:
+            return False
+        if latest >= self._in_force_since or self.has(task_id):
+            return True
+        return since <= latest + max(0.0, self._expires - 1)  # a message's timestamp is rounded down to a second
 
     def listing(self) -> list[str]:
-        """Return the revoked ids, oldest first."""
-        return list(self.by_id)
+        """Return the ids whose revokes are in force, oldest first."""
+        return [each for each in list(self.by_id) if self.has(each)]
+
+    def recent(self) -> list[str]:
+        """Return the ids that a node which starts now must adopt, oldest first."""
+        since = self._now() - self._expires
+        return [name for name, (at, _) in self.by_id.copy().items() if at >= since]
 
     def checksum(self) -> int:
-        """Return a checksum of the revoked ids, in any order, for comparing them with another node's."""
-        return sum(zlib.crc32(each.encode(errors="replace")) for each in self.listing())
+        """Return a checksum of the ``recent`` ids, in any order, for comparing them with another node's."""
+        return sum(zlib.crc32(each.encode(errors="replace")) for each in self.recent())
 
     def stamps(self) -> list[str]:
         """Return the revoked stamps, oldest first."""
         return list(self.by_stamp)
+
+    def _timed(self, names: Iterable[str]) -> list[tuple[str, RevokeTime]]:
+        now = RevokeTime(self._now())
+        return [(name, now) for name in _latest(names)]
+
+    def _find(self, task_id: str, stamps: Iterable[str]) -> list[RevokeTime]:
+        found = self.by_id.get(task_id), *map(self.by_stamp.get, stamps)
+        return [RevokeTime(*each) for each in found if each is not None]
 
 
 def _latest(entries: Iterable[str]) -> list[str]:
@@ -88,14 +158,24 @@ def _latest(entries: Iterable[str]) -> list[str]:
     return list({each.removeprefix(UNDO): each for each in entries}.values())
 
 
-def _apply(entries: Iterable[str], revoked: StateTable, undone: StateTable) -> None:
-    latest = _latest(entries)
-    added = [each for each in latest if not each.startswith(UNDO)]
-    removed = [each.removeprefix(UNDO) for each in latest if each.startswith(UNDO)]
+def _is_news(entry: str, revoked_at: RevokeTime, revoked: StateTable) -> bool:
+    known = revoked.entries.get(entry)
+    return known is None or known[0] < revoked_at.at
+
+
+def _apply(entries: Sequence[tuple[str, RevokeTime]], revoked: StateTable, undone: StateTable) -> None:
+    added = {name: at for name, at in entries if not name.startswith(UNDO)}
+    removed = [name.removeprefix(UNDO) for name, _ in entries if name.startswith(UNDO)]
     undone.remove(*added)
     undone.put(dict.fromkeys(removed, True))
     revoked.remove(*removed)
-    revoked.put(dict.fromkeys(added, True))
+    revoked.put(added)
+
+
+def _missing_marker(entries: Sequence[str]) -> list[str]:
+    """Return the marker to add if an earlier release has written the last revokes in a stored list."""
+    last = next((each for each in reversed(entries) if not each.startswith(UNDO)), MARKER)
+    return [] if last.startswith(MARKER) else [RevokeTime(time.time(), is_inherited=True).marker]
 
 
 class SharedRevokes:
@@ -118,8 +198,14 @@ class SharedRevokes:
             revokes = self._store.read(STORE_TIMEOUT)
         except (BrokerError, StateFolderError) as exc:
             logger.warning("Tasks revoked while this worker was offline may still run: %s", exc)
-        else:
-            revocations.load(revokes)
+            return
+        revocations.load(revokes)
+        markers = RevokedTasks(_missing_marker(revokes.ids), _missing_marker(revokes.stamps))
+        try:
+            if markers.ids or markers.stamps:
+                self._store.add(markers, STORE_TIMEOUT)
+        except (BrokerError, StateFolderError) as exc:
+            logger.warning("Revokes from an earlier release will expire only after a later start: %s", exc)
 
     def publish(self, ids: Iterable[str], stamps: Iterable[str]) -> None:
         """Queue these revokes for writing to the store."""
@@ -131,12 +217,12 @@ class SharedRevokes:
         self._thread.stop(STORE_TIMEOUT)
 
     def _write(self, revokes: Sequence[RevokedTasks]) -> Sequence[RevokedTasks]:
-        batch = RevokedTasks(  # a store need not keep the order within one write
-            _latest(each for command in revokes for each in command.ids),
-            _latest(each for command in revokes for each in command.stamps),
-        )
+        # A store need not keep the order of the names within one write.
+        ids = _latest(each for command in revokes for each in command.ids)
+        stamps = _latest(each for command in revokes for each in command.stamps)
+        now = time.time()
         try:
-            self._store.add(batch, STORE_TIMEOUT)
+            self._store.add(RevokedTasks(with_marker(ids, now), with_marker(stamps, now)), STORE_TIMEOUT)
         except (BrokerError, StateFolderError) as exc:
-            logger.warning("Workers that start later may still run %d revoked task(s): %s", len(batch.ids), exc)
+            logger.warning("Workers that start later may still run %d revoked task(s): %s", len(ids), exc)
         return ()

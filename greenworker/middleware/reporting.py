@@ -123,7 +123,7 @@ def _describe_revoked(request: Request, reason: str) -> str:
     if reason != "revoked":
         return "was terminated" if reason == "terminated" else f"was skipped: {reason}"
     names = shorten(shlex.join([request.id, *stamps_of(request.message)]))
-    return f"was skipped: revoked. A revoke never expires; to undo it: greenworker control unrevoke {names}"
+    return f"was skipped: revoked. To undo that: greenworker control unrevoke {names}"
 
 
 class TaskEvents(Middleware):

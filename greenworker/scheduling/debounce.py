@@ -72,7 +72,7 @@ class DebouncingDispatcher(Dispatcher):
     def _may_wait(self, request: Request, rule: Debounce) -> bool:
         message = request.message
         has_come_for_permit = bool(request.delivery.side_queue)
-        if has_come_for_permit or not is_plain_call(message) or self._revocations.covers(message):
+        if has_come_for_permit or not is_plain_call(message) or self._revocations.covers(message, request.delivery):
             return False
         if message.expires is not None and request.stage is Stage.RECEIVED:
             seconds_left = (message.expires - self._clock.utcnow()).total_seconds()

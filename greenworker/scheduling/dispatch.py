@@ -31,6 +31,7 @@ from greenworker.limits.rate_limits import RateLimits
 from greenworker.pool.base import Pool, PoolClosedError
 from greenworker.protocol.message import Envelope
 from greenworker.protocol.redelivery import mark_resumed
+from greenworker.protocol.waiting import mark_waiting
 from greenworker.scheduling.gates.base import Divert
 from greenworker.scheduling.scheduler import Scheduler
 from greenworker.scheduling.side_queues.queues import SideQueues
@@ -128,7 +129,7 @@ class Dispatcher:
         message = request.message
         revocations = self._revocations
         has_revocations = revocations.by_id or revocations.by_stamp
-        if has_revocations and revocations.covers(message):
+        if has_revocations and revocations.covers(message, request.delivery):
             request.stopping = Revoked("revoked")
         elif message.expires is not None or message.eta is not None:
             now = self._clock.utcnow()
@@ -330,7 +331,9 @@ class Dispatcher:
                 self._park(request, delay)
 
     def _park(self, request: Request, delay: float) -> None:
-        outgoing = self._to_own_queue(request, request.moved(), max(delay, MIN_PARK_DELAY))
+        received_at = self._clock.utcnow().timestamp() - (self._clock.monotonic() - request.received_at)
+        envelope = mark_waiting(request.moved(), received_at)  # so that a revoke covers it even after it has expired
+        outgoing = self._to_own_queue(request, envelope, max(delay, MIN_PARK_DELAY))
         self._move(request, outgoing)
 
     def _to_own_queue(self, request: Request, envelope: Envelope, delay: float = 0.0) -> Outgoing:
@@ -353,7 +356,7 @@ class Dispatcher:
     def _skip_revoked(self) -> None:
         self._is_search_scheduled = False
         for request in self._ledger.at(Stage.DEFERRED):
-            if self._revocations.covers(request.message):
+            if self._revocations.covers(request.message, request.delivery):
                 self._on_due(request)
         self._scheduler.skip_stopped()
         self._search_at = self._clock.monotonic() + min(SEARCH_DELAY * len(self._ledger), MAX_SEARCH_DELAY)

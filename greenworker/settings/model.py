@@ -348,6 +348,12 @@ class ClusterSettings:
         "Listen to other nodes' events, to track which are alive and take part in elections.",
         switches=(("--without-gossip", "no"),),
     )
+    revoke_expires: float = setting(
+        3 * units.HOUR,
+        Duration(),
+        "A worker that starts later than this after a revoke runs new tasks with the revoked id or stamp; 0 means "
+        "never. A Celery project can also set the variable CELERY_WORKER_REVOKE_EXPIRES.",
+    )
     store_url: str | None = optional(
         STORE_URL,
         "PostgreSQL or Redis server for shared limits, locks and the history, if the broker cannot keep them.",

@@ -2,8 +2,8 @@
 
 There is one SQLite file per node name, in the state directory. Rules:
 
-* Each owner (worker/state_owner.py) has its own tables in the file, whose names start with its prefix. The first owner's
-  prefix is empty, so it inherits the tables of releases up to 0.11.0, and those can still read its state.
+* Each owner (worker/state_owner.py) has its own tables in the file, whose names start with its prefix. The first
+  owner's prefix is empty, so it inherits the tables of releases up to 0.11.0, and those can still read its state.
 * A change is on disk by the time the call that makes it returns. It is written in the caller's greenlet, because a row
   takes 50 us, less than handing it to another thread. Writes of thousands of rows yield between chunks.
 * A file error never stops a task. It is logged once, the worker continues in memory, and the file catches up as soon as
@@ -231,7 +231,11 @@ class StateDB(Step["WorkController"]):
     def create(self, parent: WorkController) -> None:
         path = state_file(state_directory(parent.settings), parent.hostname)
         self._file = StateFile(path, StateOwner.of(parent.app, parent.settings))
-        self.revocations = Revocations(self._file.table("revoked"), self._file.table("revoked_stamps"))
+        self.revocations = Revocations(
+            self._file.table("revoked"),
+            self._file.table("revoked_stamps"),
+            expires=parent.settings.cluster.revoke_expires,
+        )
         self.paused_queues = self._file.table("paused_queues")
         self.changed_at = self._file.table("told")  # see ControlState in consumer/consumer
         self.changed_limits = self._file.table("changed_limits")
@@ -243,6 +247,7 @@ class StateDB(Step["WorkController"]):
 
     def start(self, parent: WorkController) -> None:
         self._file.open()
+        self.revocations.inherit()
         self.logical_clock.adjust(self._saved_clock.entries.get("value", 0))
         self._save_clock()
         self._ticker = Ticker(parent.timer, SAVE_INTERVAL, self._save_clock)

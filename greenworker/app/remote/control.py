@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol, Unpack
 
@@ -33,6 +34,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.task_stores import RevokedTasks
 from greenworker.errors import BrokerError, UsageError
 from greenworker.protocol.control_state import UNDO, to_persisted
+from greenworker.protocol.revoke_times import with_marker
 from greenworker.protocol.stamps import stamps_in
 
 logger = logging.getLogger(__name__)
@@ -147,7 +149,9 @@ class Control(ControlMethods):
         """Store a revoke, pause or limit on the broker, for nodes that start later."""
         settings = self.app.settings
         if (revokes := revoked_by(command, arguments)) is not None:
-            revoke_store(settings).add(revokes, REPLY_TIMEOUT)
+            now = time.time()
+            timed = RevokedTasks(with_marker(revokes.ids, now), with_marker(revokes.stamps, now))
+            revoke_store(settings).add(timed, REPLY_TIMEOUT)
             record_revoked(settings, revokes.ids)
         if command == "unrevoke" and (names := arguments.get("names")):
             entries = [UNDO + name for name in ([names] if isinstance(names, str) else names)]

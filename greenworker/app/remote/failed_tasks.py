@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Iterator, Sequence
+from datetime import datetime
 
 from greenworker.app.remote.control import HasQueues
 from greenworker.app.remote.dead_letters import CHUNK, FoundDeadLetter
@@ -35,6 +36,14 @@ class FailedTask(FoundDeadLetter):
         """When it failed, in ISO 8601."""
         return self.content.last_death.at or ""
 
+    @property
+    def timestamp(self) -> float:
+        """When it failed, as a Unix time, or 0 if the entry does not say."""
+        try:
+            return datetime.fromisoformat(self.at).timestamp()
+        except ValueError:  # not written by greenworker
+            return 0.0
+
 
 def find_failed(app: HasQueues, queues: Sequence[str], exit_stack: contextlib.ExitStack) -> Iterator[FailedTask]:
     """Yield the failed tasks of ``queues``. On RabbitMQ, other readers wait until ``exit_stack`` closes."""
@@ -60,9 +69,9 @@ class RetryPlan:
     """
 
     def __init__(
-        self, app: HasQueues, tasks: Sequence[FailedTask], is_revoked: Callable[[str, Sequence[str]], bool]
+        self, app: HasQueues, tasks: Sequence[FailedTask], is_revoked: Callable[[str, Sequence[str], float], bool]
     ) -> None:
-        """``is_revoked`` gets a task's id and stamps."""
+        """``is_revoked`` gets a task's id, its stamps, and the Unix time at which it failed."""
         self.skipped: dict[str, list[str]] = {}
         self._messages: dict[DeadLetter, Outgoing] = {}
         self._duplicates: list[FailedTask] = []
@@ -72,7 +81,8 @@ class RetryPlan:
         for task in tasks:
             pacer.step()
             details, letter = task.details, task.letter.envelope
-            reason = "revoked" if is_revoked(details.id, details.stamps) else reason_to_skip(task, now.timestamp())
+            was_revoked = is_revoked(details.id, details.stamps, task.timestamp)
+            reason = "revoked" if was_revoked else reason_to_skip(task, now.timestamp())
             try:
                 envelope = None if reason else for_retry(letter, task.content, app.settings.security.keys, now)
             except (MalformedMessage, EncodeError) as exc:

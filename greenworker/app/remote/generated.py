@@ -33,8 +33,8 @@ class InspectMethods:
     def scheduled(self) -> Any:
         """List the tasks waiting for their ETA.
 
-        This includes the first 1,000 that wait on the broker for the node's queues, except on RabbitMQ. They are
-        marked ``parked``, and every node that consumes their queue lists them.
+        This includes up to 5,000 that wait on the broker for the node's queues; on RabbitMQ, only in a Celery
+        project. They are marked ``parked``, and any node that consumes their queue may list them.
         """
         return self.ask("scheduled")
 
@@ -302,7 +302,7 @@ class ControlMethods:
     def unrevoke(
         self, names: str | Sequence[str], destination: Nodes = None, **options: Unpack[BroadcastOptions]
     ) -> Replies:
-        """Let tasks with these ids or stamps run again. Revokes do not expire by themselves.
+        """Let tasks with these ids or stamps run again, without waiting for their revokes to expire.
 
         Tasks that were already skipped do not come back. Celery nodes do not support this command.
         """

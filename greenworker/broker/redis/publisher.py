@@ -298,14 +298,18 @@ def _origin(replacements: Sequence[Replacement]) -> str | None:
 def _only_moves(replacement: Replacement) -> bool:
     """Return whether the message only moves to another queue, so that the script can reuse its text in Redis.
 
-    A redelivered message must lose its redelivery flag, so it is encoded again.
+    A redelivered message must lose its redelivery flag, so it is encoded again. So is a retry that has the
+    WAITING_SINCE of its earlier attempt, because the script can only add a header.
     """
     delivery, outgoing = replacement.delivery, replacement.outgoing
-    return (
-        replacement.moves
-        and isinstance(delivery.channel, RedisSource)
-        and not (delivery.redelivered or delivery.settled or outgoing.exchange)
-    )
+    if not replacement.moves or not isinstance(delivery.channel, RedisSource):
+        return False
+    if delivery.redelivered or delivery.settled or outgoing.exchange:
+        return False
+    headers = outgoing.envelope.headers
+    if not headers.get("retries"):
+        return True
+    return delivery.envelope.headers.get(WAITING_SINCE) in (None, headers.get(WAITING_SINCE))
 
 
 def _moved(replacement: Replacement) -> bytes:

@@ -278,6 +278,8 @@ def with_project(settings: Settings, celery: Any) -> Settings:
         # None and 0 turn Celery's pool off, which is also meant to save connections.
         size = min(int(limit or 1), settings.broker.publish_connections) if str(limit or 1).isdecimal() else limit
         merged.take(SettingMapping("broker_pool_limit", "broker", "publish_connections"), size)
+    if expires := os.environ.get("CELERY_WORKER_REVOKE_EXPIRES"):
+        merged.take(SettingMapping("CELERY_WORKER_REVOKE_EXPIRES", "cluster", "revoke_expires"), expires)
     options = celery.conf.broker_transport_options or {}
     if "visibility_timeout" in options:
         merged.take(

@@ -145,7 +145,7 @@ def _change(
     retry: bool,
 ) -> int:
     """Retry or delete the tasks, after asking if that is required."""
-    revocations = Revocations()
+    revocations = Revocations(expires=app.settings.cluster.revoke_expires)
     if retry:
         revocations.load(revoke_store(app.settings).read(STORE_TIMEOUT))
     plan = RetryPlan(app, found, revocations.covers_any) if retry else None

@@ -55,4 +55,4 @@ def test_a_node_answers_on_the_embedded_broker(tmp_path: Path) -> None:
     revoked = run(tmp_path, "control", "revoke", "8f7c", "--timeout", "100ms")
     assert revoked.returncode == 69
     assert "the revocation is stored on the broker anyway" in revoked.stderr
-    assert revoke_store(settings).read(5.0).ids == ("8f7c",)
+    assert revoke_store(settings).read(5.0).ids[:-1] == ("8f7c",), "the last entry has the time"

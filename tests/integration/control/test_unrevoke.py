@@ -23,7 +23,7 @@ def test_an_undone_revoke_does_not_come_back_from_a_state_file(open_scene: OpenS
     control.revoke_by_stamped_headers({"tenant": "a"})
     with scene.worker() as worker:
         assert not runs(scene, "stamped", tenant="a")
-        worker.wait_for_line("never expires; to undo it: greenworker control unrevoke stamped tenant=a", 20.0)
+        worker.wait_for_line("revoked. To undo that: greenworker control unrevoke stamped tenant=a", 20.0)
         assert control.unrevoke("tenant=a", **wait) == [{node("worker"): {"ok": "no longer revoked: tenant=a"}}]
         assert runs(scene, "stamped again", tenant="a")
         assert worker.stop() == 0

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import threading
+from unittest.mock import ANY
 
 import pytest
 
 from greenworker.broker.task_stores import RevokedTasks
 from greenworker.errors import BrokerError
 from greenworker.execution.revocations import Revocations, SharedRevokes
+from greenworker.protocol.revoke_times import MARKER
 from tests.support.polling import wait_until
 
 TIMEOUT = 5.0
@@ -47,9 +49,10 @@ def test_revokes_are_published_in_batches(store: SlowStore) -> None:
     store.goes_on.set()
     wait_until(lambda: len(store.told) == 2, TIMEOUT)
     assert store.told == [
-        RevokedTasks(["first"], ["tenant=x"]),
-        RevokedTasks([str(number) for number in range(1_000)], []),
+        RevokedTasks(["first", ANY], ["tenant=x", ANY]),
+        RevokedTasks([*map(str, range(1_000)), ANY], []),
     ]
+    assert all(each.ids[-1].startswith(MARKER) for each in store.told)
     wait_until(lambda: not any(thread.name == "revokes" for thread in threading.enumerate()), TIMEOUT)
     shared.publish(["later"], [])
     shared.finish()
@@ -76,4 +79,4 @@ def test_publishing_continues_after_unexpected_store_error(store: SlowStore) -> 
     wait_until(lambda: not any(thread.name == "revokes" for thread in threading.enumerate()), TIMEOUT)
     store.error = None
     shared.publish(["b"], [])
-    wait_until(lambda: store.told == [RevokedTasks(["b"], [])], TIMEOUT)
+    wait_until(lambda: store.told == [RevokedTasks(["b", ANY], [])], TIMEOUT)
