@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from greenworker.broker.failed_tasks import FailedStore
     from greenworker.broker.history import HistoryStore
     from greenworker.broker.listening import ListeningConnection
-    from greenworker.broker.publisher import Publisher, PublisherOptions
+    from greenworker.broker.publisher import Outgoing, Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
     from greenworker.broker.source import Source, SourceOptions
     from greenworker.broker.task_stores import RevokeStore, StartLog
@@ -132,8 +132,21 @@ class Driver:
         """Use the side queues of paused tasks and the stored commands, if the broker may delete unused queues."""
 
     def read_parked(self, queues: Sequence[str], options: PublisherOptions) -> Generator[tuple[str, Envelope]]:
-        """Yield the parked messages of ``queues`` with their queue, earliest first, if the broker can list them."""
+        """Yield the parked messages of ``queues`` with their queue, if the broker can list them.
+
+        The earliest come first. RabbitMQ yields those of ``list_as_parked``, in that order and perhaps twice.
+        """
         yield from ()
+
+    def list_as_parked(self, parked: Sequence[Outgoing], timeout: float) -> None:
+        """Let ``read_parked`` find these messages until they are due, if it cannot read the parked ones themselves."""
+
+    def return_parked(self, options: PublisherOptions, deadline: float) -> int:
+        """Move the parked messages to their queues if nothing else is left to deliver them, and return their number.
+
+        Raise BrokerError if some remain at the monotonic ``deadline``.
+        """
+        return 0
 
     def dead_queue(self, name: str, options: PublisherOptions) -> DeadQueue:
         """Connect and return the dead-letter queue ``name``."""

@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import asdict
+from datetime import UTC, datetime
 from importlib import metadata
 from typing import Annotated, Any
 
@@ -30,6 +31,7 @@ import greenworker
 from greenworker.app.remote.commands import COUNT, ID, NAME, OPTION, YES_NO, Argument, NodeCommands
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.resources import resident_bytes
+from greenworker.base.threads import Pacer
 from greenworker.base.units import MIB
 from greenworker.broker.connection import KOMBU_PREFIX, kombu_url
 from greenworker.broker.delivery import QueueSpec
@@ -41,6 +43,8 @@ from greenworker.middleware.history import SCHEDULED, PastTask, chord_body, matc
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.history import Query
 from greenworker.protocol.message import Limits, TaskMessage, decode_task
+from greenworker.protocol.stamps import stamps_of
+from greenworker.protocol.waiting import exists_since
 from greenworker.scheduling.waits import LOOP
 from greenworker.settings.model import BrokerSettings
 from greenworker.settings.printing import shown_values
@@ -55,7 +59,7 @@ commands = NodeCommands()
 HELD_STAGES = (Stage.RUNNING, Stage.DEFERRED, Stage.WAITING)
 MAX_FULL_BODY_BYTES = 4096  # arguments of larger messages are truncated, because a reply may describe a thousand tasks
 MAX_LISTED_TASKS = 5_000  # tasks per reply; describing 100,000 would block the event loop for seconds
-MAX_LISTED_PARKED = 1_000
+MAX_LISTED_PARKED = 5_000
 TIMER_PRIORITY = 6  # the priority that Celery reports for every scheduled task
 MAX_STACKS = 100
 MAX_HISTORY = 200  # entries per reply, each of which may have a traceback
@@ -87,10 +91,10 @@ def reserved(node: Node) -> Any:
 def scheduled(node: Node) -> Any:
     """List the tasks waiting for their ETA.
 
-    This includes the first 1,000 that wait on the broker for the node's queues, except on RabbitMQ. They are marked
-    ``parked``, and every node that consumes their queue lists them.
+    This includes up to 5,000 that wait on the broker for the node's queues; on RabbitMQ, only in a Celery project.
+    They are marked ``parked``, and any node that consumes their queue may list them.
     """
-    held = [
+    held: list[dict[str, Any]] = [
         {
             "eta": request.message.eta.isoformat() if request.message.eta else None,
             "priority": TIMER_PRIORITY,
@@ -99,23 +103,34 @@ def scheduled(node: Node) -> Any:
         for request in _requests_in(node, "scheduled")
     ]
     try:
-        return held + list(_parked(node))
+        return held + list(_parked(node, {(entry["request"]["id"], entry["eta"]) for entry in held}))
     except (BrokerError, StateFolderError) as exc:
         logger.warning("inspect scheduled: cannot list the tasks that wait on the broker: %s", exc)
         return held
 
 
-def _parked(node: Node) -> Iterator[dict[str, Any]]:
-    """Yield the entries of ``scheduled`` for the messages that wait on the broker."""
+def _parked(node: Node, listed: set[tuple[str, str]]) -> Iterator[dict[str, Any]]:
+    """Yield the entries of ``scheduled`` for the messages that wait on the broker.
+
+    ``listed`` has the ids and ETAs that are listed already.
+    """
+    now = datetime.now(UTC)
+    pacer = Pacer()
     settings, queues = node.settings, node.consumer.queues
     names = list(dict.fromkeys([*(spec.name for spec in queues.specs), *queues.paused]))
     with closing(driver_for(settings).read_parked(names, publisher_options(settings))) as parked:
         for queue, envelope in itertools.islice(parked, MAX_LISTED_PARKED):
+            pacer.step()
             try:
                 message = decode_task(envelope, settings.broker.accept, Limits.of(settings.worker))
             except MalformedMessage:
                 continue  # it is reported and dead-lettered when it is due
-            if message.eta is not None:  # otherwise it waits for a rate limit
+            if message.eta is None or message.eta <= now:  # it waits for a rate limit, or is on its way to a worker
+                continue
+            key = message.id, message.eta.isoformat()
+            is_revoked = node.revocations.covers_any(message.id, stamps_of(message), exists_since(envelope))
+            if key not in listed and not is_revoked:
+                listed.add(key)
                 route = {"exchange": "", "routing_key": queue, "priority": message.priority, "redelivered": False}
                 request = {**_describe_message(message, len(envelope.body), node.hostname), "delivery_info": route}
                 yield {"eta": message.eta.isoformat(), "priority": TIMER_PRIORITY, "request": request, "parked": True}

@@ -69,6 +69,7 @@ from greenworker.settings.baseline import has_fixed_concurrency
 from greenworker.settings.state import state_directory
 from greenworker.worker.failure_keeper import FailureKeeper
 from greenworker.worker.limits import WorkerLimits
+from greenworker.worker.parked_tasks import ParkedTasks
 from greenworker.worker.recovery import Recovery, inflight_key
 from greenworker.worker.scheduling import make_pacer, make_statistics, queue_order
 from greenworker.worker.state_db import StateDB
@@ -117,6 +118,8 @@ class Execution:
         self.costs = _task_costs(worker)
         self.history_writer = self._make_history_writer()
         self.key_counts = KeyCounts(app, worker.clock)
+        is_celery = app.engine is not None
+        self.parked_tasks = ParkedTasks(worker.settings, lambda: worker.restart_wanted) if is_celery else None
         self._middleware = MiddlewareStack()
         dead_letters = DeadLetters(self.replacer, worker.ledger, worker.queues, worker.clock, worker.hostname)
         self._settler = self._make_settler(dead_letters)
@@ -299,6 +302,8 @@ class Execution:
             yield self.history_writer
         yield self.costs  # inside the writer, so that it has stopped the stopwatch by then
         yield self.key_counts
+        if self.parked_tasks is not None:
+            yield self.parked_tasks
         if worker.measures is not None:
             yield worker.measures
         yield StartedResults(app.tasks, app.result_store, worker.hostname)

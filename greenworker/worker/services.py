@@ -84,11 +84,20 @@ class ResultsStep(StartStopStep[Execution]):
         return parent.results
 
 
+class ParkedTasksStep(StartStopStep[Execution]):
+    """Looks after a Celery project's parked tasks. It stops after the side queues, which park them."""
+
+    name = "parked_tasks"
+
+    def create(self, parent: Execution) -> object:
+        return parent.parked_tasks
+
+
 class LimitsStep(StartStopStep[Execution]):
     """The limit store's client, its gates, and the side queues. It stores the failure of a task that cannot move."""
 
     name = "limits"
-    requires = (AppStep, ResultsStep)
+    requires = (AppStep, ResultsStep, ParkedTasksStep)
 
     def create(self, parent: Execution) -> object:
         return parent.limits
@@ -146,6 +155,7 @@ SERVICE_STEPS = (
     CostsStep,
     HistoryStep,
     ResultsStep,
+    ParkedTasksStep,
     LimitsStep,
     ReplacerStep,
     TaskControlsStep,

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import json
 import logging
 import math
@@ -20,14 +21,14 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from amqp.exceptions import AMQPError, NotFound, ResourceLocked
+from amqp.exceptions import AccessRefused, AMQPError, NotFound, ResourceLocked
 
 from greenworker.base.records import record
 from greenworker.broker.amqp.channel import AmqpRawMessage
 from greenworker.broker.amqp.codec import PropertyDecoder
 from greenworker.broker.amqp.connection import AmqpConnection
 from greenworker.broker.amqp.declare import is_missing
-from greenworker.broker.amqp.delays import MAX_LEVEL, level_name, relay_of, relay_suffix, routing_suffix
+from greenworker.broker.amqp.delays import MAX_LEVEL, copies_of, level_name, relay_of, relay_suffix, routing_suffix
 from greenworker.broker.amqp.kombu import open_amqp
 from greenworker.broker.amqp.publisher import AmqpPublisher
 from greenworker.broker.amqp.task_stores import lock_queue
@@ -394,7 +395,17 @@ class AmqpPurger:
                     self._browser.release()
             for queue in queues:  # messages that became due while the queue was missing
                 deleted[queue.name] += 0 if matches else self._browser.purge(relay_of(queue.name))
+            for queue in queues:
+                self._purge_copies(copies_of(queue.name), matches)
         return +deleted
+
+    def _purge_copies(self, name: str, matches: Matches | None) -> None:
+        with contextlib.suppress(AccessRefused):  # then this user's workers have made no copies
+            if matches is None:
+                self._browser.purge(name)
+                return
+            _ack_all([message for message in self._browser.read(name) if matches(message.content.read())])
+            self._browser.release()
 
     def count_delayed(self) -> int:
         with _translate_errors("cannot count the delayed messages"):
@@ -403,19 +414,24 @@ class AmqpPurger:
     def _purge_level(self, level: str, names: Mapping[str, str], matches: Matches | None) -> Counter[str]:
         """Delete the messages whose final routing key is in ``names``, which maps it to the name of its queue."""
         deleted: Counter[str] = Counter()
-        tags: defaultdict[MessageBlock, list[int]] = defaultdict(list)
+        messages = []
         for message in self._browser.read(level):
             name = names.get(routing_suffix(message.routing_key))
             if name and (matches is None or matches(message.content.read())):
                 deleted[name] += 1
-                tags[message.block].append(message.tag)
-        for block, block_tags in tags.items():
-            block.ack(block_tags)
+                messages.append(message)
+        _ack_all(messages)
         return deleted
 
     def close(self) -> None:
         self._publisher.close()
         self._browser.connection.close_nowait()
+
+
+def _ack_all(messages: Sequence[BrowsedMessage]) -> None:
+    """Delete browsed messages, which are in the order in which they were read."""
+    for block, of_block in itertools.groupby(messages, key=lambda message: message.block):
+        block.ack([message.tag for message in of_block])
 
 
 @contextlib.contextmanager

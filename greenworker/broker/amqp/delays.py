@@ -22,6 +22,7 @@ import contextlib
 import logging
 import math
 import time
+import zlib
 from typing import Any
 
 from amqp.exceptions import ChannelError, NotFound, PreconditionFailed
@@ -50,6 +51,14 @@ def level_name(level: int) -> str:
 def relay_of(queue: str) -> str:
     """Return the name of a queue's relay. It starts with the queue's name, because permissions are name patterns."""
     return f"{queue}.greenworker-due"
+
+
+def copies_of(queue: str) -> str:
+    """Return the name of the queue with the copies of a queue's parked messages: see parked_copies.py."""
+    name = f"{queue}.greenworker.scheduled"
+    if len(f"{name}.lock".encode()) > MAX_NAME_BYTES:
+        return f"{zlib.crc32(queue.encode()):08x}.greenworker.scheduled"
+    return name
 
 
 def relay_suffix(queue: str) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from greenworker.broker.failed_tasks import FailedStore
     from greenworker.broker.health import BrokerCounts, ServerHealth
     from greenworker.broker.listening import ListeningConnection
-    from greenworker.broker.publisher import Publisher, PublisherOptions
+    from greenworker.broker.publisher import Outgoing, Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
     from greenworker.broker.source import Source, SourceOptions
     from greenworker.broker.task_stores import RevokeStore
@@ -88,6 +88,16 @@ class AmqpDriver(Driver):
         with closing(AmqpPurger(self.urls, self.connecting, options)) as purger:
             for queue in (*queues, topic_queue(CONTROL_STATE)):
                 purger.keep(queue)
+
+    def list_as_parked(self, parked: Sequence[Outgoing], timeout: float) -> None:
+        from greenworker.broker.amqp.parked_copies import add_copies
+
+        add_copies(self.urls, self.connecting, parked, timeout)
+
+    def read_parked(self, queues: Sequence[str], options: PublisherOptions) -> Generator[tuple[str, Envelope]]:
+        from greenworker.broker.amqp.parked_copies import read_copies
+
+        yield from read_copies(self.urls, self.connecting, queues)
 
     def side_queue_index(self) -> SideQueueIndex:
         from greenworker.broker.amqp.side_queues import AmqpSideQueueIndex

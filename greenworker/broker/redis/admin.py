@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 import re
+import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -35,9 +36,12 @@ class RedisPurger:
 
     republishes = False
 
-    def __init__(self, urls: Sequence[str], connecting: ConnectionOptions, timeout: float) -> None:
+    def __init__(
+        self, urls: Sequence[str], connecting: ConnectionOptions, timeout: float, deadline: float = math.inf
+    ) -> None:
+        """``deadline`` is for connecting."""
         self._timeout = timeout
-        self._conn: RedisConnection = open_first(urls, connecting, math.inf, open_redis_connection)
+        self._conn: RedisConnection = open_first(urls, connecting, deadline, open_redis_connection)
 
     def count(self, queues: Sequence[str]) -> list[int | None]:
         size = len(self._conn.layout.steps)
@@ -90,20 +94,29 @@ class RedisPurger:
 
     def unpark(self) -> int:
         """Move all parked messages to their queues, each atomically, and return their number."""
-        [live] = self._call([COUNT_LIVE([SESSIONS])], "nothing was moved")
-        if live:
+        if live := self._count_workers():
             raise BrokerError(
                 f"expected no greenworker worker on this broker, found {live}, which would park the tasks again. Stop "
                 "them first. One that was killed counts until its [broker] lease_timeout has passed"
             )
+        return self.unpark_while_alone(math.inf)
+
+    def unpark_while_alone(self, deadline: float) -> int:
+        """Like ``unpark``, but stop quietly if a worker runs or starts. Raise BrokerError at the monotonic deadline."""
         total = 0
-        while True:
+        while not self._count_workers():
             [(moved, problem)] = self._call([PROMOTE([PARKED], CHUNK, 0, "+inf")], f"moved only {total} task(s)")
             total += int(moved)
             if problem and not moved:
                 raise BrokerError(f"moved only {total} task(s): {problem.decode()}. Delete that key and try again")
             if not moved:
-                return total
+                break
+            if time.monotonic() > deadline:
+                raise BrokerError(f"there was time to move only {total} task(s)")
+        return total
+
+    def _count_workers(self) -> int:
+        return int(self._call([COUNT_LIVE([SESSIONS])], f"key {SESSIONS}")[0])
 
     def close(self) -> None:
         self._conn.drop()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import time
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
@@ -89,6 +90,13 @@ class RedisDriver(Driver):
 
         with closing(RedisPurger(self.urls, self.connecting, options.timeout)) as purger:
             yield from purger.read_parked(queues)
+
+    def return_parked(self, options: PublisherOptions, deadline: float) -> int:
+        from greenworker.broker.redis.admin import RedisPurger
+
+        timeout = min(options.timeout, deadline - time.monotonic())
+        with closing(RedisPurger(self.urls, self.connecting, timeout, deadline)) as purger:
+            return purger.unpark_while_alone(deadline)
 
     def dead_queue(self, name: str, options: PublisherOptions) -> DeadQueue:
         from greenworker.broker.redis.admin import RedisDeadQueue

@@ -21,7 +21,7 @@ SUMMARY = "Return delayed tasks to their queues, before going back to Celery."
 DESCRIPTION = """\
 Celery's workers read neither the side queues in which tasks wait for a limit or are paused nor, on Redis, the key
 greenworker:parked, which holds the tasks that are not due yet. This moves them all to their queues. They keep their
-ETA. Stop greenworker's workers first."""
+ETA. Stop greenworker's workers first. The last worker of a Celery project empties that key itself when it stops."""
 
 EPILOG = """\
 exit codes: 0 success; 64 usage error; 69 broker unavailable, or workers still running; 78 invalid settings

@@ -282,11 +282,9 @@ class RedisSource(Source):
         self._connection.call(*(command for command, _ in self._line.steps(())))
         parked = self._connection.execute(("ZCARD", PARKED))
         if parked:
-            level = logging.WARNING if self._for_celery else logging.INFO
-            logger.log(
-                level,
-                "%d delayed task(s) wait in the Redis key %s, which only greenworker's workers read. If you go back "
-                "to Celery's workers, stop all of greenworker's and run: greenworker unpark",
+            logger.info(
+                "%d delayed task(s) wait in the Redis key %s, which only greenworker's workers read. If any are left "
+                "when you go back to Celery's workers, run: greenworker unpark",
                 parked,
                 self._session.layout.prefix + PARKED,
             )
