@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import signal
 import time
+from contextlib import suppress
 
+import psutil
 import pytest
 
 from greenworker.errors import EXIT_PUT_BACK
 from tests.support.polling import wait_until
 from tests.support.projects.sites import site_worker
 from tests.support.scene import BROKERS, OpenScene
+from tests.support.worker import Worker
 
 
 @pytest.mark.full
@@ -35,6 +38,14 @@ FLAGS = {
 }
 
 
+def kill_all_processes(worker: Worker) -> None:
+    """Kill them as a container's end does. A supervisor's workers are not in its process group."""
+    for process in (psutil.Process(worker.pid), *psutil.Process(worker.pid).children(recursive=True)):
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+    worker.wait()
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("how", FLAGS)
 @pytest.mark.parametrize("broker", BROKERS)
@@ -46,7 +57,7 @@ def test_a_death_after_sigterm_does_not_count_as_a_crash(open_scene: OpenScene, 
             wait_until(lambda number=number: len(scene.ids("begin")) == number, what="the task to begin again")
             worker.send(signal.SIGTERM)
             time.sleep(1.0)  # the grace period of the deploy
-            worker.kill()
+            kill_all_processes(worker)
     (scene.folder / "enough").touch()
     with site_worker(scene, *FLAGS[how]) as worker:
         wait_until(lambda: scene.ids("end") == [task], what="the task to end")

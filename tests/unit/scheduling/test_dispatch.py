@@ -9,6 +9,7 @@ from greenworker.errors import EncodeError
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed, Revoked, Succeeded
 from greenworker.execution.request import Stage
+from greenworker.protocol.waiting import mark_waiting
 from greenworker.scheduling.dispatch import MAX_DEFERRAL
 from tests.support.execution.fakes import make_request
 from tests.support.scheduling.dispatch_bench import DispatcherBench
@@ -42,13 +43,13 @@ def test_eta_request_is_deferred_until_due(bench: DispatcherBench) -> None:
     assert (request.stage, bench.dispatcher.deferred, len(bench.pool.runs)) == (Stage.WAITING, 0, 1)
 
 
-def test_eta_requests_beyond_deferred_limit_are_parked_unchanged(bench: DispatcherBench) -> None:
+def test_eta_requests_beyond_deferred_limit_are_parked_with_the_time(bench: DispatcherBench) -> None:
     bench.receive(eta=bench.later(50))
     bench.receive(eta=bench.later(50))
     parked = bench.receive(eta=bench.later(50))
     assert parked.stage is Stage.SETTLED
     (outgoing,) = bench.parked
-    assert outgoing.envelope is parked.delivery.envelope
+    assert outgoing.envelope == mark_waiting(parked.delivery.envelope, bench.clock.utcnow().timestamp())
     assert outgoing.delay == pytest.approx(50)
     assert len(bench.ledger) == 2
 
