@@ -72,7 +72,7 @@ def test_revokes_are_synced_between_nodes_on_embedded_broker(open_scene: OpenSce
     connection = open_any([scene.url], ConnectionOptions())
     send_command(connection, Broadcast("revoke", {"task_id": UNWANTED}))
     connection.release()
-    wait_until(lambda: _forget(scene) == len(UNWANTED), what="the neighbour to store the revokes")
+    wait_until(lambda: _forget(scene) == len(UNWANTED) + 1, what="the neighbour to store the revokes and their time")
     newcomer = _start_among_revoked_tasks(scene)
     assert f"Synced with {node('neighbour')}: 20 revoked task(s)" in newcomer.output
 

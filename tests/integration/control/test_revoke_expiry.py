@@ -85,3 +85,16 @@ def test_tasks_that_were_parked_at_the_revoke_never_run(open_scene: OpenScene, b
         wait_until(lambda: labels(scene) == ["new"] * 2)
         third.wait_for_line("revoked.*unrevoke", COUNTDOWN + 20, count=2)
     assert labels(scene) == ["new"] * 2
+
+
+def test_rabbitmq_tells_when_an_earlier_release_parked_a_task(open_scene: OpenScene) -> None:
+    scene = open_scene("rabbitmq")
+    with site_worker(scene, release="0.11.0", settings=PARK_ALL):
+        send(scene, "parked", countdown=2 * COUNTDOWN)
+        wait_until(lambda: scene.parked() == 2)
+    with site_worker(scene, **SHORT):
+        revoke(scene)
+    wait_for_expiry()
+    with site_worker(scene, **SHORT) as worker:
+        worker.wait_for_line("revoked.*unrevoke", 2 * COUNTDOWN + 20, count=2)
+    assert labels(scene) == []
