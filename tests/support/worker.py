@@ -26,6 +26,8 @@ from unittest import mock
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 READY = r"\bready\b"
+# For the tests of how each green pool sends the process signals and applies time limits, which -P alone turns off
+AS_IN_PREFORK = ("--worker-process-signals", "--task-enforce-time-limits")
 Ini = Mapping[str, Mapping[str, object]]
 
 

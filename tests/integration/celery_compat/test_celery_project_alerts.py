@@ -25,7 +25,7 @@ def records(worker: Worker) -> list[dict[str, str]]:
 @pytest.mark.parametrize("level", ["error", "info"])
 def test_a_crash_is_one_record_with_the_traceback(redis_url: str, tmp_path: Path, level: str) -> None:
     environ = {"BROKER": redis_url, "CRASH": "yes"}
-    worker = Worker(tmp_path, app="proj", files=FILES, environ=environ, arguments=["-l", level])
+    worker = Worker(tmp_path, app="proj", files=FILES, environ=environ, arguments=["-l", level, "--log-format", "json"])
     worker.launch()
     try:
         exit_code = worker.wait(60.0)

@@ -27,6 +27,13 @@ PROJECTS = {
 }
 
 
+def _format_and_message(line: str) -> tuple[str, str]:
+    if line.startswith("{"):
+        return "json", json.loads(line)["message"]
+    kind, *_, message = line.split()
+    return "celery" if line.startswith("[") else kind, message
+
+
 @pytest.fixture(scope="module")
 def logs() -> Mapping[str, list[tuple[str, str]]]:
     """The format and message of each logged line, by project."""
@@ -38,20 +45,20 @@ def logs() -> Mapping[str, list[tuple[str, str]]]:
         if kind == "#":
             lines = found[text] = []
         else:
-            lines.append(("json", json.loads(line)["message"]) if line[0] == "{" else (kind, text))
+            lines.append(_format_and_message(line))
     return found
 
 
 @pytest.mark.parametrize(
     ("project", "formats"),
     [
-        ("nothing", ["json"] * 4),
+        ("nothing", ["celery"] * 4),
         ("sets up", ["own", "own", "own", None]),
         ("wants nothing", ["json"] * 4),
         ("changes handlers", ["celery.task", "root", "root", "root"]),
-        ("not hijacked", ["json", "own", "own", None]),  # as in Celery, whose task loggers do not propagate
-        ("hijacked", ["json", "json", "json", None]),  # as in Celery, which removes the root logger's handlers
-        ("keeps loggers", ["json"] * 4),
+        ("not hijacked", ["celery", "own", "own", None]),  # as in Celery, whose task loggers do not propagate
+        ("hijacked", ["celery", "celery", "celery", None]),  # as in Celery, which removes the root logger's handlers
+        ("keeps loggers", ["celery"] * 4),
         ("formats", ["tasks", "all", "all", "all"]),
     ],
 )

@@ -18,7 +18,7 @@ from tests.support.celery_compat.celery_worker import CeleryWorker
 from tests.support.celery_compat.project_state import TIMEOUT, Project, open_client
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.worker import REPOSITORY, Worker
+from tests.support.worker import AS_IN_PREFORK, REPOSITORY, Worker
 
 FILES = {"project.py": load_program("project_state/project")}
 AT_STARTUP = ["2.67", "acme", "eu", ["start"], 7, "Asia/Tokyo", "de", "/shop/", {"region": "eu"}]
@@ -31,7 +31,7 @@ def project(
     folder = tmp_path_factory.mktemp("project")
     url = redis_module_url
     with open_client(url) as client:
-        arguments = ["-P", request.param, "-c", "auto", "-l", "INFO"]
+        arguments = ["-P", request.param, "-c", "auto", *AS_IN_PREFORK]
         with Worker(folder, app="project", files=FILES, environ={"BROKER": url}, arguments=arguments) as worker:
             yield Project(client, folder, worker)
 

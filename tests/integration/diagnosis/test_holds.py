@@ -37,7 +37,11 @@ def shop(redis_url, tmp_path_factory, open_scene):
 
 
 def start(shop, *arguments, **sections):
-    options = {"app": "shop:app", "environ": shop.environ, "arguments": ["-n", NODE, *arguments]}
+    options = {
+        "app": "shop:app",
+        "environ": shop.environ,
+        "arguments": ["-n", NODE, "--log-format", "json", *arguments],
+    }
     return shop.scene.start("worker", **options, **sections)[0]
 
 

@@ -40,7 +40,7 @@ def scene(
     request: pytest.FixtureRequest, open_module_scene: OpenScene, server: KeepAliveServer, certificates: Path
 ) -> Iterator[Scene]:
     scene = open_module_scene("redis", results="redis", worker={"reuse_connections": "yes"})
-    with worker(scene, server, certificates, "-P", request.param, "-c", "8"):
+    with worker(scene, server, certificates, "-P", request.param, "-c", "8", "--task-enforce-time-limits"):
         yield scene
 
 

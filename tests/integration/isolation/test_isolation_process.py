@@ -34,7 +34,9 @@ def scene(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Itera
     kind, pool, broker = request.param
     scene = open_module_scene(broker, results=True if broker == "sqlite" else "redis")
     sections = NO_GREEN_TASK if pool == "prefork" else {}
-    with shop(scene, kind, "-P", pool, "--isolation", "process", "-c", "3", **sections) as worker:
+    with shop(
+        scene, kind, "-P", pool, "--isolation", "process", "-c", "3", "--log-format", "json", **sections
+    ) as worker:
         scene.workers.append(worker)
         yield scene
 

@@ -24,7 +24,7 @@ def service(open_scene):
 def test_each_worker_has_its_own_queues_flags_and_signals_from_one_import(service):
     service.write(f"[beat]\nenabled = yes\n{SECTIONS}")
     port = free_port()
-    with service.running("--http-listen", f"127.0.0.1:{port}", BEAT="yes") as worker:
+    with service.running("--http-listen", f"127.0.0.1:{port}", "--log-format", "json", BEAT="yes") as worker:
         nodes = [service.describe(queue)["node"] for queue in ("celery", "notify", "ledger", "export")]
         assert nodes == ["default", "default", "ledger", "export"]
         assert service.describe("export")["pid"] != service.describe("export")["pid"]

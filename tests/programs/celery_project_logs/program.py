@@ -4,6 +4,7 @@ import logging.config
 import os
 import sys
 
+import celery.app.trace  # noqa: F401 (a worker has its logger before the project configures any)
 from celery import Celery, signals  # noqa: F401 (used by the code that is passed in)
 from celery.utils.log import get_task_logger
 
@@ -26,7 +27,7 @@ def change(logger, **kwargs):
 
 
 def log(project):
-    settings = load_settings(environ={})
+    settings = load_settings(overrides={("log", "level"): "INFO"}, environ={})
     set_up(settings.log, get_backend("threads"))
     app = Celery("logs")
     exec(project, {**globals(), "app": app})
