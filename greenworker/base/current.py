@@ -8,6 +8,8 @@ from contextvars import Context, ContextVar, copy_context
 from types import FrameType
 from typing import Any, Protocol
 
+from greenworker.base.named_pool import AS_IN_CELERY
+
 CURRENT: ContextVar[Any] = ContextVar("greenworker_task", default=None)  # ``app/context`` describes its values
 
 
@@ -36,10 +38,12 @@ def context_for_thread() -> Context:
     """Return a copy of the caller's context for a new thread, without asgiref's variables.
 
     Those hold what Django keeps for each thread, such as its caches. asgiref 3.11 does not notice another thread.
+    In Celery's green pools, a thread inherits no variable, so in their place it gets only ours.
     """
     context = Context()
     for variable, value in copy_context().items():
-        if not variable.name.startswith("asgiref."):
+        name = variable.name
+        if name.startswith("greenworker_") or not (AS_IN_CELERY.is_set or name.startswith("asgiref.")):
             context.run(variable.set, value)
     return context
 

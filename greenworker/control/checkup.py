@@ -53,6 +53,7 @@ def facts(node: Node) -> NodeFacts:
         database_connections=_database_connections(node),
         unshared_databases=_unshared_databases(),
         blocking_drivers=_blocking_drivers(node.settings.worker.pool),
+        held_back_drivers=[name for name in registry.held_back() if name != "sqlite3"],  # its queries always block
         settings_warnings=[list(warning) for warning in node.settings.warnings],
         integrations=dict(registry.states),
         version_warnings=list(guard.logged_warnings),

@@ -143,6 +143,7 @@ class NodeFacts:
     database_connections: int = 0  # to one of Django's database servers
     unshared_databases: Mapping[str, str] = field(default_factory=dict)  # why, by alias
     blocking_drivers: Sequence[str] = ()
+    held_back_drivers: Sequence[str] = ()  # they block as in Celery's pool, and would yield with --thread-safe
     integrations: Mapping[str, str] = field(default_factory=dict)  # their states
     settings_warnings: Sequence[Sequence[str]] = ()  # each has a text and a fix
     version_warnings: Sequence[str] = ()

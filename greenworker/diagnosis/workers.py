@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from greenworker.base.units import MINUTE, format_duration
 from greenworker.catalog.integrations import INTEGRATIONS
+from greenworker.diagnosis.facts import NodeFacts
 from greenworker.diagnosis.model import (
     OK,
     PROBLEM,
@@ -24,6 +25,7 @@ from greenworker.settings.named import PROCESS
 
 CONSUMER_TIMEOUT = 30 * MINUTE  # RabbitMQ's default; it does not tell clients its own
 MAX_CONNECTIONS = 100  # PostgreSQL's default; MySQL's is 151
+NOTABLE_QUERY_TIME = 1.0  # seconds
 FILES_PER_SLOT = 2
 FILE_HEADROOM = 1.25  # times the files that are open
 
@@ -101,6 +103,23 @@ def check_drivers(found: Deployment) -> Iterator[Finding]:
         # A worker reports each driver as a sentence of the form "PROBLEM; FIX".
         text, _, fix = driver.partition("; ")
         yield Finding(WARNING, "drivers", text, fix)
+    yield from _held_back_drivers([node for node in found.facts.values() if node.held_back_drivers])
+
+
+def _held_back_drivers(nodes: Sequence[NodeFacts]) -> Iterator[Finding]:
+    """Say what --thread-safe would gain in workers whose drivers block as in Celery's pool."""
+    if not nodes:
+        return
+    drivers = listing(sorted({driver for node in nodes for driver in node.held_back_drivers}))
+    text = f"No other task runs during a call of {drivers}, as in Celery's pool"
+    seconds = sum(costs.get("database", 0.0) for node in nodes for costs in node.costs.values())
+    if seconds >= NOTABLE_QUERY_TIME:
+        text += f". Queries have taken {seconds:.0f}s so far"
+    fix = (
+        "--thread-safe lets other tasks run in that time. Add it only if no task counts on running alone between two "
+        "calls, as one does that reads a row without a lock and then saves it"
+    )
+    yield Finding(OK, "drivers", text, fix)
 
 
 def check_integrations(found: Deployment) -> Iterator[Finding]:

@@ -3,6 +3,7 @@
 Rules:
 
 * Outside tasks, and in processes that tasks have forked, the kernel's own rules apply.
+* They also apply in a project that has named its pool, and is not said to be thread-safe.
 * In a task, ``lockf`` takes a lock of the open file (F_OFD_SETLK). A POSIX lock would belong to all tasks at once. The
   two kinds exclude each other, and both end when the file is closed.
 * Tasks that share one open file take turns, whatever kind of lock and range they ask for.
@@ -21,6 +22,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from greenworker.base.current import CurrentRun, current_run
+from greenworker.base.named_pool import AS_IN_CELERY
 from greenworker.green.hub_process import HUB_PROCESS
 from greenworker.green.waits import poll_until
 
@@ -40,13 +42,13 @@ def patch_file_locks() -> None:
     locks = _TaskLocks()
 
     def flock(fd: Any, operation: int, /) -> None:
-        run = current_run() if os.getpid() == HUB_PROCESS.pid else None
+        run = _locking_run()
         if run is None:
             return native_flock(fd, operation)
         return locks.apply(run, fd, WHOLE_FILE, operation, lambda fd: native_flock(fd, operation | fcntl.LOCK_NB))
 
     def lockf(fd: Any, operation: int, length: int = 0, start: int = 0, whence: int = 0, /) -> Any:
-        run = current_run() if os.getpid() == HUB_PROCESS.pid else None
+        run = _locking_run()
         kind = TYPES.get(operation & ~fcntl.LOCK_NB)
         if run is None or kind is None:
             return native_lockf(fd, operation, length, start, whence)
@@ -56,6 +58,13 @@ def patch_file_locks() -> None:
     fcntl.flock = flock
     if hasattr(fcntl, "F_OFD_SETLK"):
         fcntl.lockf = lockf
+
+
+def _locking_run() -> CurrentRun | None:
+    """Return the calling run, or None if the kernel's own rules apply."""
+    if AS_IN_CELERY.is_set or os.getpid() != HUB_PROCESS.pid:
+        return None
+    return current_run()
 
 
 class _TaskLocks:

@@ -4,6 +4,7 @@ gevent and eventlet do not patch ``multiprocessing`` or billiard, whose pipes an
 
 * multiprocessing's default start method is ``spawn``. A forked child would inherit the worker's connections and locks.
 * If the project forks anyway, none of the inherited greenlets runs in the child (``forking``).
+* A project that has named its pool keeps Python's start method, and its tasks block on pipes as they do in Celery.
 """
 
 from __future__ import annotations
@@ -19,12 +20,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from greenworker.base.named_pool import AS_IN_CELERY
 from greenworker.catalog import guard
 from greenworker.green.backends import get_backend
 from greenworker.green.forking import patch_fork
 from greenworker.green.locks import patch_file_locks
 from greenworker.green.spawning import set_up_django_when_spawned
 from greenworker.green.subprocesses import patch_subprocesses
+from greenworker.green.task_runs import run_of_slot
 from greenworker.green.waits import Waits, poll_until
 
 RECURSIVE_MUTEX = 0  # a kind of SemLock
@@ -51,9 +54,23 @@ def _spawn_by_default(pool: str) -> None:
     if not guard.is_usable("multiprocessing_start"):
         return
     default: Any = context._default_context
+    plain = default._default_context
     default._default_context = context.SpawnContext()  # a new one, so that a project's own choice can be told from it
     if pool == "gevent" and sys.version_info >= (3, 14):  # there, patching sets the start method to "fork"
         default.set_start_method(None, force=True)
+        plain = default.get_context("fork")
+
+    def restore() -> None:
+        if default._actual_context is default._default_context:
+            default._actual_context = None
+        default._default_context = plain
+
+    AS_IN_CELERY.when_set(restore)
+
+
+def _must_block() -> bool:
+    """Return whether the caller is a task that must not yield. Its threads still do, or a Pool's would hang it."""
+    return AS_IN_CELERY.is_set and run_of_slot() is not None
 
 
 def _patch_connections(package: str, pool: str, waits: Waits) -> None:
@@ -62,12 +79,17 @@ def _patch_connections(package: str, pool: str, waits: Waits) -> None:
         return
     module: Any = sys.modules[f"{package}.connection"]
 
+    def blocks(fd: int) -> bool:
+        return pool == "gevent" and _must_block() and os.get_blocking(fd)  # eventlet patches ``os.read``
+
     def read(fd: int, size: int) -> bytes:
-        waits.until_ready(fd)
+        if not blocks(fd):
+            waits.until_ready(fd)
         return posix.read(fd, size)
 
     def write(fd: int, data: Any) -> int:
-        waits.until_ready(fd, writing=True)
+        if not blocks(fd):
+            waits.until_ready(fd, writing=True)
         return posix.write(fd, data[: select.PIPE_BUF])
 
     def make_blocking(self: Any, *args: Any, **kwargs: Any) -> None:
@@ -109,6 +131,8 @@ class _Acquirer:
         self._holder = 0
 
     def acquire(self, block: bool = True, timeout: float | None = None) -> bool:
+        if _must_block() and self._try():  # Blocking on a taken lock could hang: a green thread may hold it.
+            return True
         return poll_until(self._try, timeout if block else 0.0)
 
     def _try(self) -> bool:

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+from greenworker.base.named_pool import AS_IN_CELERY
 from greenworker.green.base import Backend
 from greenworker.green.forking import is_forking_worker
 from greenworker.green.waits import Waits, poll_until
@@ -116,6 +117,8 @@ def _patch_waiting(waits: Waits, reaped: dict[int, int]) -> None:
         return waitpid(-1, 0)
 
     def system(command: Any) -> int:
+        if AS_IN_CELERY.is_set:  # unlike the others, it blocks with gevent and eventlet
+            return posix.system(command)
         code = subprocess.call(command, shell=True, close_fds=False)
         return -code if code < 0 else code << 8
 

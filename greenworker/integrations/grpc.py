@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Any, NoReturn
 
+from greenworker.base.named_pool import AS_IN_CELERY
 from greenworker.integrations.drivers.threads import DriverThreads
 
 MAX_THREADS = 10_000
+GEVENT_MODE = ("g_gevent_activated", "async_callback_func")  # what ``init_gevent`` sets, and each call reads
 
 
 def install(threads: DriverThreads) -> None:
@@ -16,11 +18,28 @@ def install(threads: DriverThreads) -> None:
     if threads.backend.name == "gevent":
         from grpc.experimental.gevent import init_gevent
 
+        plain = {name: getattr(cygrpc, name) for name in GEVENT_MODE}
         init_gevent()
+        _leave_gevent_mode_to_project(cygrpc, plain, threads)
         # Each call waits in a thread of this pool. With its default of 10, 200 slow calls delayed a fast one by 2 s.
         pool = threads.backend.hub().threadpool
         pool.maxsize = max(pool.maxsize, MAX_THREADS)
     cygrpc.AioChannel = cygrpc.AioServer = _refuse_aio
+
+
+def _leave_gevent_mode_to_project(cygrpc: Any, plain: dict[str, Any], threads: DriverThreads) -> None:
+    """Restore the ``plain`` values if calls must block as in Celery, unless the project has called ``init_gevent``.
+
+    Turning the mode on later instead would hang a project that waits for a channel while it is imported.
+    """
+    own_group = cygrpc.g_gevent_pool  # each call of ``init_gevent`` makes a new one
+
+    def restore() -> None:
+        if cygrpc.g_gevent_pool is own_group:
+            vars(cygrpc).update(plain)
+
+    AS_IN_CELERY.when_set(restore)
+    threads.block_as_in_celery(lambda: not cygrpc.g_gevent_activated)
 
 
 def _refuse_aio(*args: Any, **kwargs: Any) -> NoReturn:

@@ -8,7 +8,9 @@ import queue
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
 
+from greenworker.base.named_pool import NAMED_POOL
 from greenworker.green.base import Backend
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 
@@ -104,17 +106,26 @@ def lift_default_limit(threads: object, package: str = "httpx") -> None:
     """Let a Client without ``limits`` open a connection for each task, as its copies in prefork's children would.
 
     An AsyncClient keeps its limit, which is all that holds back one task's ``asyncio.gather`` of thousands of calls.
+    So does any client of a project that has named its pool, where the limit may be protecting a service.
     """
     httpx: Any = sys.modules[package]
     default = httpx._config.DEFAULT_LIMITS
     lifted = httpx.Limits(**{**vars(default), "max_connections": None})
+    lifted_pools: WeakSet[Any] = WeakSet()
 
     def init(original: Method, transport: Any, /, *args: Any, **kwargs: Any) -> None:
-        if not args and kwargs.get("limits", default) is default:
-            kwargs["limits"] = lifted
-        original(transport, *args, **kwargs)
+        if args or NAMED_POOL.is_set or kwargs.get("limits", default) is not default:
+            original(transport, *args, **kwargs)
+            return
+        original(transport, **{**kwargs, "limits": lifted})
+        lifted_pools.add(transport._pool)
+
+    def restore() -> None:
+        for pool in lifted_pools:
+            pool._max_connections = default.max_connections
 
     install_hooks(package, MethodHook("HTTPTransport", "__init__", init))
+    NAMED_POOL.when_set(restore)
 
 
 def lift_httpx2_default_limit(threads: object) -> None:

@@ -34,6 +34,7 @@ def _noting(method: Any, has_queried: bool) -> Any:
 
 def install(threads: DriverThreads) -> None:
     """Patch the methods of mysqlclient's connections and cursors."""
+    threads.block_as_in_celery()
     original = Connection.__init__
 
     @wraps(original)

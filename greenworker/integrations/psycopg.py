@@ -10,6 +10,7 @@ from functools import wraps
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from greenworker.base.current import current_run
 from greenworker.errors import StopTask
 from greenworker.green.rollback import has_transaction, roll_back_on_stop
 from greenworker.green.task_runs import note_connection, run_of_slot
@@ -193,12 +194,24 @@ def _roll_back(connection: Any) -> None:
         connection.rollback()
 
 
-def _wait_in_hub(waiting: Any) -> None:
+def _wait_in_hub(waiting: Any, threads: Any) -> None:
     """Replace the waits in C. psycopg avoids them by itself only under gevent, and only since 3.1.14."""
     if waiting.wait is getattr(waiting, "wait_c", None):
-        waiting.wait = waiting.wait_select
+        threads.block_as_in_celery()
+        waiting.wait = _either_wait(waiting.wait_c, waiting.wait_select, threads)
         if hasattr(waiting, "wait_connect_c"):
-            waiting.wait_connect = waiting.wait_connect_gen
+            waiting.wait_connect = _either_wait(waiting.wait_connect_c, waiting.wait_connect_gen, threads)
+
+
+def _either_wait(blocking: Callable[..., Any], green: Callable[..., Any], threads: Any) -> Callable[..., Any]:
+    """Even where tasks must block, the worker's own connections to a PostgreSQL broker must not."""
+
+    def wait(*args: Any, **kwargs: Any) -> Any:
+        if threads.is_enabled or current_run() is None:
+            return green(*args, **kwargs)
+        return blocking(*args, **kwargs)
+
+    return wait
 
 
 def _with_one_watcher(original: Callable[..., Any], threads: Any) -> Callable[..., Any]:
@@ -257,7 +270,7 @@ def install(threads: Any) -> None:
     """Give each of psycopg 3's synchronous connections an owner."""
     import psycopg
 
-    _wait_in_hub(psycopg.waiting)
+    _wait_in_hub(psycopg.waiting, threads)
     if threads.backend.name == "gevent":
         psycopg.waiting.wait = _with_one_watcher(psycopg.waiting.wait, threads)
     connection_class: Any = psycopg.Connection

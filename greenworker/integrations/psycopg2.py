@@ -31,6 +31,8 @@ def install(threads: DriverThreads) -> None:
     """Make ``psycopg2.connect`` return cooperative connections."""
     original = psycopg2.connect
     Connection.threads = threads
+    if threads.backend.name == "gevent":  # Celery's eventlet pool sets a wait callback
+        threads.block_as_in_celery(lambda: extensions.get_wait_callback() is None)
 
     @wraps(original)
     def connect(dsn: Any = None, connection_factory: Any = None, *args: Any, **kwargs: Any) -> Any:

@@ -106,13 +106,10 @@ class Registry:
         self.states[name] = ACTIVE
         return True
 
-    def let_block(self, name: str) -> bool:
-        """Turn off the integration of a driver that would block without it. Return whether it was active."""
-        if self.states.get(name) != ACTIVE:
-            return False
-        self.states[name] = DISABLED
-        self._threads[name].is_enabled = False
-        return True
+    def held_back(self) -> list[str]:
+        """Return the packages of the drivers that block as in Celery's pool, and would yield with --thread-safe."""
+        names = [name for name, threads in self._threads.items() if threads.is_held_back()]
+        return [INTEGRATIONS[name].module.partition(".")[0] for name in names]
 
     def is_off(self, name: str) -> bool:
         """Return whether an integration is disabled or has declined."""

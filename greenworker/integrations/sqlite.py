@@ -30,6 +30,7 @@ def install(threads: DriverThreads) -> None:
     """Make ``sqlite3.connect`` return cooperative connections, unless they would not wait anyway."""
     original: Any = sqlite3.connect
     Connection.threads = threads
+    threads.block_as_in_celery()
 
     @wraps(original)
     def connect(*args: Any, **kwargs: Any) -> Any:

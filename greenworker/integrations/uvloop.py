@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+from functools import partial
 from typing import Any
+
+from greenworker.base.named_pool import AS_IN_CELERY
 
 logger = logging.getLogger("greenworker.green.aio.loops")  # the released name
 
@@ -27,4 +30,6 @@ def install(_threads: object) -> None:
                 logger.info("uvloop is not compatible with green threads; using asyncio's standard event loop instead")
             super().__init__()
 
+    original = uvloop.Loop
     uvloop.Loop = Loop
+    AS_IN_CELERY.when_set(partial(setattr, uvloop, "Loop", original))

@@ -106,6 +106,11 @@ def has_native_pool(settings: Settings) -> bool:
     return settings.worker.pool not in PATCHED_POOLS and not settings.origin("worker", "pool").is_default
 
 
+def switches_as_in_celery(settings: Settings) -> bool:
+    """Return whether this is a Celery project on a green pool of its choice, and is not said to be thread-safe."""
+    return settings.celery_pool in PATCHED_POOLS and not settings.task.begins_green
+
+
 def may_run_green(settings: Settings) -> bool:
     """Return whether the flags leave room for green tasks. With ``-c 1``, a project probably counts on its process."""
     return not (has_native_pool(settings) or has_one_slot(settings) or settings.worker.max_tasks_per_child == 1)

@@ -102,7 +102,8 @@ class TaskSettings:
         False,
         Boolean(),
         "Say that the tasks are thread-safe. With isolation = auto, they then run green, although the project was "
-        "written for prefork. The worker warns if it notices shared state, but never moves a task.",
+        "written for prefork. The worker warns if it notices shared state, but never moves a task. With -P gevent or "
+        "-P eventlet, it lets tasks overlap where Celery's pool blocks, as during the queries of psycopg2.",
         flags=("--thread-safe",),
     )
     time_limit: float | None = optional(
@@ -428,7 +429,8 @@ class GuardianSettings:
         5 * units.MINUTE,
         Duration(minimum=2 * units.SECOND),
         "If the event loop is blocked for this long without using CPU, the worker logs the task, requeues its messages "
-        "and exits with code 75 so that it can be restarted (gevent and eventlet pools).",
+        "and exits with code 75 so that it can be restarted (gevent and eventlet pools). In a Celery project that "
+        "names one of those pools without --thread-safe, that happens only if this is set.",
     )
 
 

@@ -63,7 +63,7 @@ from greenworker.scheduling.gates.task_controls import TaskControls
 from greenworker.scheduling.scheduler import Scheduler
 from greenworker.scheduling.stats import TaskStats
 from greenworker.settings import Settings
-from greenworker.settings.baseline import has_fixed_concurrency
+from greenworker.settings.baseline import has_fixed_concurrency, switches_as_in_celery
 from greenworker.settings.state import state_directory
 from greenworker.worker.failure_keeper import FailureKeeper
 from greenworker.worker.limits import WorkerLimits
@@ -440,7 +440,8 @@ def ordered_middleware(
 def _prepare_project(worker: WorkController, context: StartContext) -> None:
     tasks = [getattr(task, "celery", task) for task in worker.app.tasks.values()]
     if worker.capabilities.green:  # elsewhere, a thread does not know which run has started it
-        TaskAttributes(worker.baseline.concurrency).intercept(tasks)
+        if not switches_as_in_celery(worker.settings):  # there, tasks may count on seeing each other's writes
+            TaskAttributes(worker.baseline.concurrency).intercept(tasks)
         RunOutput().intercept()
         attribute_jobs_to_submitters()
     worker.isolation.watch_green_runs()

@@ -66,6 +66,7 @@ class LazyRoots:
 
     def __init__(self, backend: Backend) -> None:
         self._threads = DriverThreads(backend)
+        self._threads.block_as_in_celery()  # or each task that finds no global client yet would create one
         self._parsing = threading.Semaphore(PARSING_THREADS)
         self._seen: deque[int] = deque(maxlen=MAX_BUNDLES)  # the hashes of recent bundles
         self._bundles: list[tuple[bytes, Directory | None]] = []  # None if it cannot have one

@@ -12,16 +12,15 @@ from typing import Any
 from greenworker.base.shared_flag import SharedFlag
 from greenworker.errors import SettingsError
 from greenworker.green.base import Backend
-from greenworker.integrations.django.database_limits import database_limits
+from greenworker.integrations.django.database_limits import SERVERLESS_VENDORS, database_limits
 from greenworker.integrations.django.database_pool import WAIT_TIMEOUT, DatabasePool
 from greenworker.integrations.django.database_servers import DjangoHeadroom
 from greenworker.integrations.django.limited_connections import UnsharedConnection
 from greenworker.integrations.django.pooled_connection import PooledConnection
+from greenworker.integrations.django.session_values import ValueReaders
 from greenworker.integrations.django.touches import TENANT_BACKENDS, TouchLog, backend_toucher
 from greenworker.settings.baseline import Baseline
 from greenworker.settings.kinds import ALWAYS
-
-SERVERLESS_VENDORS = ("sqlite", "unknown")  # Django uses "unknown" if DATABASES is empty.
 
 
 def share_connections(
@@ -68,6 +67,7 @@ def share_connections(
     pool = DatabasePool(backend, usual_limit, limits.overflow, timeout, children=children, has_sessions=has_sessions)
     touch_log = TouchLog(pool)
     db.connections.greenworker_touch_log = touch_log  # The worker's diagnostics read it from there.
+    value_readers = ValueReaders()
     headroom = DjangoHeadroom(pool, limits.ceiling)
     consumer_thread = threading.get_ident()
     trusts_sql = share == ALWAYS
@@ -86,6 +86,7 @@ def share_connections(
             # The rest are the mixins' settings. They are on the class because ``__init__`` keeps Django's arguments.
             "shared_pool": pool,
             "touch_log": touch_log,
+            "value_readers": value_readers,
             "headroom": headroom,
             "celery_processes": 1 if baseline is None else baseline.processes,
             "reuse_max": reuse_max,

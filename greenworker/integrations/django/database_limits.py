@@ -12,9 +12,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from greenworker.base.named_pool import AS_IN_CELERY
 from greenworker.base.records import record
+from greenworker.green.patching import blocking_drivers, prepared_pool
+from greenworker.integrations.registry import registry
 from greenworker.settings.baseline import Baseline
 
+SERVERLESS_VENDORS = ("sqlite", "unknown")  # Django uses "unknown" if DATABASES is empty.
 DEFAULT_POOL_SIZE = 4  # of Django's own pool, and of django-db-geventpool's
 NEVER_RAISED = 0  # the ceiling of a limit that does not rise, even if the server has room
 OVERFLOW_DIVISOR = 5  # a stall allows a fifth more permits, and at least one
@@ -39,12 +43,25 @@ def database_limits(size: int, baseline: Baseline | None, *, is_explicit: bool) 
     databases = sys.modules["django.db"].connections.settings.values()
     limits = [_limits_of(database, size, baseline, is_explicit=is_explicit) for database in databases]
     # One permit covers all databases, so the strictest value of each bound counts.
-    return DatabaseLimits(
+    strictest = DatabaseLimits(
         least=min(each.least for each in limits),
         most=min(each.most for each in limits),
         ceiling=min(each.ceiling for each in limits),
         overflow=min(each.overflow for each in limits),
     )
+    if AS_IN_CELERY.is_set and any(map(_has_blocking_driver, databases)):
+        # A wait for a permit would let other tasks run between two queries. A session is only held up by a task that
+        # yields in a transaction or after raw SQL, and Celery would have one for that task too.
+        return replace(strictest, least=max(strictest.least, strictest.ceiling))
+    return strictest
+
+
+def _has_blocking_driver(database: Mapping[str, Any]) -> bool:
+    backend = sys.modules["django.db"].utils.load_backend(database["ENGINE"]).DatabaseWrapper
+    if backend.vendor in SERVERLESS_VENDORS:
+        return False
+    driver = getattr(getattr(backend, "Database", None), "__name__", "")
+    return driver in registry.held_back() or any(driver == each.module for each in blocking_drivers(prepared_pool()))
 
 
 def _limits_of(

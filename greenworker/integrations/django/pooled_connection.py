@@ -11,6 +11,7 @@ Rules:
 * ``CELERY_DB_REUSE_MAX`` says that tasks may inherit each other's sessions. Then a PostgreSQL session that only SQL
   has touched returns to the pool when its task ends. Receivers run again for the next task, as with Django's own pool.
 * A soft time limit never replaces a touched session or ends a transaction, unless the task gets an error for it.
+* A query that would read another task's ``lastval()`` or the like is refused (``session_values``).
 * As with Django's own pool, ``connection_created`` is sent whenever a task gets another session.
 * With ``share_database_connections = always``, the operator vouches for the project's SQL. Only a lock on the session,
   MySQL's switch for foreign keys and the driver's object touch it then. ``connection_created`` is sent once a session.
@@ -37,6 +38,7 @@ from weakref import WeakSet
 from greenworker.integrations.django.database_limits import has_gevent_pool
 from greenworker.integrations.django.database_pool import in_logging_handler, warn_from_thread
 from greenworker.integrations.django.limited_connections import LimitedConnection
+from greenworker.integrations.django.session_values import Trail, ValueReaders
 from greenworker.integrations.django.sessions import Session
 from greenworker.integrations.django.touches import (
     ALWAYS_TOUCHING_SQL,
@@ -107,8 +109,9 @@ class PooledConnection(LimitedConnection):
     and calls ``connect`` for the next query, which borrows a session again.
     """
 
-    # ``share_connections`` sets these four on the class.
+    # ``share_connections`` sets these five on the class.
     touch_log: TouchLog
+    value_readers: ValueReaders
     reuse_max: int  # CELERY_DB_REUSE_MAX
     trusts_sql: bool  # The operator has set ``share_database_connections = always``.
     always_touched_by: str | None  # names a third-party backend whose SQL we cannot see
@@ -124,6 +127,8 @@ class PooledConnection(LimitedConnection):
         # This is a unique object while the task believes that it is connected, and otherwise None. A session remembers
         # the token of its last user, so a task that gets the same session again can skip the set-up.
         self._connected_token: object = None
+        self._trail = Trail()
+        self._needs_own_session = False  # An idle session will do only if this task has had it last.
         self._has_run_django_setup = False  # Django's ``init_connection_state`` has run for this connection.
         self._in_ensure_connection = False
         self._receiver_wrappers: tuple[Any, ...] = ()  # the execute wrappers that receivers have installed
@@ -169,7 +174,12 @@ class PooledConnection(LimitedConnection):
         if looks_connected and not is_connecting:
             # The session may have been given back, so borrow one. We call the method through the class, because the
             # caller may be a patched ``self.ensure_connection``, which would recurse.
-            PooledConnection.ensure_connection(self)
+            # We cannot see the SQL that follows, which may ask for the id of a row that the task has inserted.
+            self._needs_own_session = self._trail.has_inserted
+            try:
+                PooledConnection.ensure_connection(self)
+            finally:
+                self._needs_own_session = False
         lease = self._lease
         # While a session opens, the project's code runs only as a receiver of ``connection_created``. If the project
         # trusts its SQL, such a receiver sets up each session alike, so other tasks may still have this one.
@@ -224,14 +234,28 @@ class PooledConnection(LimitedConnection):
         """Borrow an idle session that works, or else open a new one. The permit has been acquired."""
         if self._connected_token is None:  # This is the first query, or the first since ``close``.
             self._connected_token = object()
+            self._trail = Trail()
+        reader = self.value_readers.cause_for_current_task() if self.value_readers.causes else None
         while True:
             session = self.shared_pool.sessions.take(server, self.alias)
             if session is None:
                 break
+            if (reader or self._needs_own_session) and not self._has_had_last(session):
+                session.close()  # to make room for a new one
+                session = None
+                break
             if self._try_to_reuse(session):
-                return
+                break
             session.close()
-        self._run_django_connect(Lease(is_opening_or_closing=True))
+        if session is None:
+            self._run_django_connect(Lease(is_opening_or_closing=True))
+        self._trail.session = self._lease.session
+        if reader:
+            self._touch(reader)
+
+    def _has_had_last(self, session: Session) -> bool:
+        """Return whether the task's latest query ran in this session, and no other task has had it since."""
+        return session.set_up_for_token is self._connected_token and session is self._trail.session
 
     def _try_to_reuse(self, session: Session) -> bool:
         """Connect with an idle session. Return False if it is dead or does not suit this task."""
@@ -252,6 +276,8 @@ class PooledConnection(LimitedConnection):
             # If this task had the session last, it is still set up.
             if session.set_up_for_token is self._connected_token:
                 lease.is_opening_or_closing = False
+                if session is not self._trail.session:  # The task has used another one meanwhile.
+                    self._trail.change_session(is_used=True)
                 return True
             self._run_django_connect(lease)
         except (sys.modules["django.db"].Error, self.Database.Error) as exc:  # ``Database`` is the driver's module.
@@ -277,6 +303,8 @@ class PooledConnection(LimitedConnection):
     def _run_django_connect(self, lease: Lease) -> None:
         """Run Django's ``connect``. It calls our ``get_new_connection``, sets the session up, and calls receivers."""
         self._lease = lease
+        # Each connection from the project's own pool may have served another task.
+        self._trail.change_session(is_used=lease.session is not None or bool(getattr(self, "pool", None)))
         if self.always_touched_by:
             self._touch(self.always_touched_by)
         elif not self.trusts_sql:
@@ -442,6 +470,9 @@ class PooledConnection(LimitedConnection):
 
     def _execute(self, execute: Callable[..., Any], sql: Any, *args: Any, **kwargs: Any) -> Any:
         """Run a query with the cursor's original method, after checking whether it touches the session."""
+        text = str(sql).lower()
+        if self._trail.add(text):
+            self._check_session_value(text)
         if self.execute_wrappers and not self.trusts_sql:
             # A wrapper can change the SQL after we have checked it.
             wrapper = self.execute_wrappers[0]  # One is enough to name in the log.
@@ -449,7 +480,7 @@ class PooledConnection(LimitedConnection):
                 wrapper = type(wrapper)
             self._touch(f"the execute wrapper {wrapper.__module__}.{wrapper.__qualname__}")
         elif not self._lease.is_pinned:
-            self._touch_if_stateful(str(sql).lower())
+            self._touch_if_stateful(text)
         try:
             return execute(sql, *args, **kwargs)
         except BaseException as exc:
@@ -459,6 +490,12 @@ class PooledConnection(LimitedConnection):
             if is_killed or self._transaction_status() == STATUS_QUERY_RUNNING:
                 self._cancel_query()
             raise
+
+    def _check_session_value(self, text: str) -> None:
+        """Raise if a query would read another task's value. Let later runs of this task keep a session of their own."""
+        place = _project_line(sys._getframe())
+        self.value_readers.add_current_task(place)
+        self._trail.check(text, place)
 
     def _touch_if_stateful(self, text: str) -> None:
         """Touch the session if a query, given in lower case, leaves state in it, as ``pg_advisory_lock(1)`` does."""

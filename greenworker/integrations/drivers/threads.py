@@ -22,6 +22,7 @@ from typing import Any, Protocol
 
 from greenlet import getcurrent
 
+from greenworker.base.named_pool import AS_IN_CELERY
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.green.base import Backend, HubCaller
 from greenworker.green.hub_process import HUB_PROCESS
@@ -39,12 +40,25 @@ class DriverThreads:
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
         self.is_enabled = backend.green  # if cleared, the driver blocks as it would without its integration
+        self.is_held_back: Callable[[], bool] = lambda: False  # whether it blocks for want of --thread-safe
         self._start_thread = backend.original("_thread", "start_new_thread")
         self._native_queue = backend.original("_queue", "SimpleQueue")
         self._empty = backend.original("_queue", "Empty")
         self.native_lock = backend.original("_thread", "allocate_lock")
         self._idle: list[Any] = []  # the inbox of each idle thread; whoever removes one decides what the thread does
         os.register_at_fork(after_in_child=self._forget_threads)
+
+    def block_as_in_celery(self, blocks: Callable[[], bool] = lambda: True) -> None:
+        """Let the driver block if the project turns out to have named its pool. Call this if it blocks there in Celery.
+
+        ``blocks`` returns False if the project has made the driver yield by itself.
+        """
+
+        def disable() -> None:
+            self.is_enabled = False
+            self.is_held_back = blocks
+
+        AS_IN_CELERY.when_set(disable)
 
     def _forget_threads(self) -> None:
         if os.getpid() == HUB_PROCESS.pid:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import ClassVar
 
 from greenworker.base.current import CurrentRun, current_run
+from greenworker.base.named_pool import AS_IN_CELERY
 from greenworker.green.rollback import DeadlockError
 from greenworker.green.task_runs import green_run
 from greenworker.integrations.drivers.contention import Contention
@@ -69,6 +70,8 @@ class TransactionOwner:
 
     def _newcomer(self) -> CurrentRun | None:
         """Return the calling run, if it needs a turn and does not have it."""
+        if AS_IN_CELERY.is_set:  # A wait could outlast a time limit, or be for a task that waits for this one.
+            return None
         run = current_run()
         if run is None or run is self._owner or run.ended or not self._can_wait():
             return None

@@ -6,6 +6,7 @@ Rules:
   While the pool is exhausted, second connections come from one spare pool, third ones from another, and so on.
 * Tasks can also wait for each other through two engines, or through their threads. So a task that holds any connection
   does not queue for a pool that has a waiting task among its holders, but uses one more spare pool.
+* If the project has named its pool, the spares serve only while all holders wait, which in Celery ends in timeouts.
 * A finished task holds none. Its scoped sessions are removed, and the garbage collector finds any others: only it can
   tell whether a session is still in use elsewhere.
 """
@@ -22,6 +23,7 @@ from typing import Any, ClassVar, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 from greenworker.base.current import CurrentRun
+from greenworker.base.named_pool import NAMED_POOL
 from greenworker.green.garbage import after_settling, after_slot_exit
 from greenworker.green.shared import discard_thread_locals
 from greenworker.green.task_runs import at_run_end, green_run
@@ -109,6 +111,8 @@ class Checkouts:
         return connection
 
     def _may_deadlock(self, pool: Any, run: CurrentRun, depth: int) -> bool:
+        if NAMED_POOL.is_set and self.is_in_use(pool):  # The size was chosen for all tasks, and one can still finish.
+            return False
         if depth:
             return bool(depth < pool.checkedout())
         return self.holds_connection(run) and any(map(_is_waiting, self._other_holders(pool)))

@@ -56,6 +56,15 @@ def install(threads: Any) -> None:
     take_turns_with_connections(sqlalchemy.engine)
 
 
+def install_for_threads() -> None:
+    """Make native threads wait for the server. Their waits for the engine's own pool stay as they are."""
+
+    def connect_with_permit(original: Method, engine: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return growth.connect(engine, partial(original, engine, *args, **kwargs))
+
+    install_hooks("sqlalchemy.engine", MethodHook("Engine", "raw_connection", connect_with_permit))
+
+
 def _dispose(original: Method, engine: Any, /, *args: Any, **kwargs: Any) -> None:
     """Close the connections that other tasks return to the old pool. Only a garbage collection would do it."""
     from sqlalchemy import event, pool

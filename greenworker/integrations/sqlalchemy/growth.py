@@ -1,13 +1,15 @@
-"""Lets SQLAlchemy's engines open more PostgreSQL connections than prefork would only while the server has room.
+"""Lets SQLAlchemy's engines open many PostgreSQL connections only while the server has room.
 
 Rules:
 
-* An engine serves as many tasks at once as Celery would run. More need the server's word (``database_servers``).
+* An engine serves as many tasks at once as prefork would run, or NAMED_POOL_BASELINE in a pool of threads that the
+  project has named. More need the server's word (``database_servers``).
 * Tasks' first, second and further connections, of any engines, have separate limits. So a task waits only for those
   that hold more than it does, and they cannot all wait for each other.
 * Idle connections beyond Celery's are closed when another engine lacks room. Other workers cannot say that they do,
   so they are also closed when the raised limit ends. Below a free quarter, all idle ones are (``refusals``).
 * No wait here fails. The holders may be waiting for a waiter's lock, so a stall lets one more pass.
+* In the threads pool, tasks are native threads. ``growth.lock`` guards the permits, and nothing waits while holding it.
 """
 
 from __future__ import annotations
@@ -19,12 +21,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 from weakref import WeakSet
 
-from greenworker.base.current import CurrentRun
+from greenworker.base.current import CurrentRun, current_run
+from greenworker.base.named_pool import AS_IN_CELERY
+from greenworker.green.base import Backend
 from greenworker.green.task_runs import at_run_end, green_run, reported_wait
 from greenworker.integrations.django.database_limits import OVERFLOW_DIVISOR
 from greenworker.integrations.django.database_pool import (
@@ -41,11 +45,13 @@ from greenworker.integrations.django.database_servers import (
     spare_connections,
 )
 from greenworker.integrations.sqlalchemy.refusals import close_idle, idle_connections, refusal_guard
+from greenworker.settings.baseline import Baseline
 
 logger = logging.getLogger(__name__)
 
 DEFAULT_SIZE, DEFAULT_OVERFLOW = 5, 10  # of a QueuePool
 NESTED_TIMEOUT = 60.0  # seconds of a stall in which the holders may be waiting for a lock that the server does not see
+NAMED_POOL_BASELINE = 20  # like Django's pool. With all of a large -c, first connections would fill the server
 DRIVERS = ("psycopg", "psycopg2")
 RELEASE = "greenworker_release"  # a key in the ``record_info`` of a connection
 
@@ -64,6 +70,7 @@ class EngineLimit(Headroom):
         self._granted: set[threading.Event] = set()
         self._waiters: deque[threading.Event] = deque()
         self._granted_at = 0.0  # monotonic
+        self._last_releaser = 0  # the id of the run that has last returned a permit
         self._has_lock_waits = False  # on the server, while tasks wait here that hold a connection and perhaps the lock
 
     @property
@@ -74,19 +81,29 @@ class EngineLimit(Headroom):
         return self.limit - len(self.connected)  # more would not help those that wait for the pool itself
 
     def raise_limit(self, limit: int) -> None:
-        self.raised_limit = limit
-        self._grant()
+        with growth.lock:
+            self.raised_limit = limit
+            self._grant()
 
-    def request(self, permit: threading.Event) -> None:
+    def request(self, permit: threading.Event, run: CurrentRun) -> None:
         """Set ``permit`` now, or once it is its turn."""
-        self._waiters.append(permit)
-        self._grant()
+        with growth.lock:
+            # With a blocking driver, no other task runs between two transactions in Celery. So a run gets back the
+            # permit that it has just returned, although a waiter has got that too. This exceeds the limit by one.
+            if AS_IN_CELERY.is_set and id(run) == self._last_releaser:
+                self._last_releaser = 0
+                self._waiters.appendleft(permit)
+                self._grant_next()
+            else:
+                self._waiters.append(permit)
+                self._grant()
 
     def wait(self, permit: threading.Event) -> None:
         self.watch()
         while not permit.wait(STALL_TIMEOUT):
-            if self._waiters and time.monotonic() - self._granted_at >= self._stall_timeout():
-                self._grant_next()
+            with growth.lock:
+                if self._waiters and time.monotonic() - self._granted_at >= self._stall_timeout():
+                    self._grant_next()
             if self.raised_limit and not (self._has_warned or self._has_room):
                 self._has_warned = True
                 warn_from_thread(
@@ -105,6 +122,8 @@ class EngineLimit(Headroom):
         return NESTED_TIMEOUT if self._is_nested else WAIT_TIMEOUT
 
     def release(self, permit: threading.Event) -> None:
+        """Call with ``growth.lock``."""
+        self._last_releaser = id(current_run())
         if not permit.is_set():
             self._waiters.remove(permit)
             permit.set()  # for a thread that has outlived its task
@@ -152,11 +171,13 @@ class EngineLimit(Headroom):
         if not self._is_nested:
             spare -= growth.nested_waiters  # or first connections would take all the room, only to wait for second ones
         if spare < STEP and self._waiters:
-            for other in filter(self._competes_with, list(growth.limits)):
+            with growth.lock:
+                competitors = list(filter(self._competes_with, growth.limits))
+            for other in competitors:
                 other._close_idle()  # the next answer counts that room
         opened = len(self.connected) + idle_connections(self._engine.pool)
         # The engine's other limits count on the same idle and free connections.
-        others = [each for each in self._engine.dialect.greenworker_limits.values() if each is not self]
+        others = [each for each in list(self._engine.dialect.greenworker_limits.values()) if each is not self]
         promised = sum(max(0, each.free_permits()) for each in others)
         return [(opened, max(self._baseline, opened + spare - promised))]
 
@@ -186,20 +207,28 @@ class EngineLimit(Headroom):
 
 
 class EngineGrowth:
-    """The permits that green tasks hold, for all engines. It limits nothing until ``start``."""
+    """The permits that the tasks in this process hold, for all engines. It limits nothing until ``start``."""
 
     def __init__(self) -> None:
         self.nested_waiters = 0  # those that wait for a permit, and hold a connection
         self.limits: WeakSet[EngineLimit] = WeakSet()
+        self.lock: AbstractContextManager[object] = nullcontext()
         self._baseline = 0
         self._ceiling = 0
+        self._is_green = True
+        self._replaces_prefork = False
         self._held: dict[CurrentRun, dict[threading.Event, EngineLimit]] = {}
 
-    def start(self, baseline: int, ceiling: int) -> None:
-        """``baseline`` is the number of tasks that Celery would run at once, and ``ceiling`` that of the slots."""
+    def start(self, baseline: Baseline, ceiling: int, backend: Backend) -> None:
+        """``ceiling`` is the number of slots."""
         from sqlalchemy import event, pool
 
-        self._baseline = baseline
+        self.lock = backend.original("_thread", "RLock")()  # reentrant, since the garbage collector returns connections
+        self._is_green = backend.green
+        self._replaces_prefork = baseline.is_prefork
+        self._baseline = baseline.tasks_at_once
+        if not baseline.is_prefork:
+            self._baseline = min(baseline.tasks_at_once, NAMED_POOL_BASELINE)
         self._ceiling = ceiling
         for pool_class in pool.QueuePool, pool.NullPool:
             event.listen(pool_class, "checkin", _on_checkin)
@@ -208,7 +237,7 @@ class EngineGrowth:
     def widen_default(self, pool: Any) -> None:
         """Let a pool of SQLAlchemy's default size serve as many tasks as prefork would, with one in each child."""
         is_default = getattr(pool, "_max_overflow", None) == DEFAULT_OVERFLOW and pool.size() == DEFAULT_SIZE
-        if is_default:
+        if is_default and self._replaces_prefork:
             pool._max_overflow = max(DEFAULT_OVERFLOW, self._baseline - DEFAULT_SIZE)
 
     def _applies_to(self, engine: Any) -> bool:
@@ -221,25 +250,19 @@ class EngineGrowth:
 
     def connect(self, engine: Any, connect: Callable[[], Any]) -> Any:
         """Wait for a permit if the engine needs one, and return what ``connect`` returns."""
-        run = green_run()
-        if run is None:
+        run = green_run() if self._is_green else current_run()
+        if run is None or run.ended:
             return connect()
         if not self._applies_to(engine):
             return refusal_guard.connect(engine, connect, partial(self._waiting, run, 0))
-        if run not in self._held:
-            self._held[run] = {}
-            at_run_end(run, partial(self._on_run_end, run))
-        held = self._held[run]
-        depth = len(held)
-        limits = vars(engine.dialect).setdefault("greenworker_limits", {})  # shared by the engine's copies
-        if depth not in limits:
-            limits[depth] = EngineLimit(engine, self._baseline, self._ceiling, is_nested=depth > 0)
-            self.limits.add(limits[depth])
-        limit = limits[depth]
         permit = threading.Event()
-        held[permit] = limit
+        with self.lock:
+            held = self._permits_of(run)
+            depth = len(held)
+            limit = self._limit_of(engine, depth)
+            held[permit] = limit
         try:
-            limit.request(permit)
+            limit.request(permit, run)
             if not permit.is_set():
                 with self._waiting(run, depth):
                     limit.wait(permit)
@@ -247,19 +270,40 @@ class EngineGrowth:
         except BaseException:
             _release(held, permit)
             raise
-        if permit in held:  # a thread may outlive its task
-            limit.connected.add(permit)
+        with self.lock:
+            if permit in held:  # a thread may outlive its task
+                limit.connected.add(permit)
         connection.record_info[RELEASE] = partial(_release, held, permit)
         return connection
 
+    def _permits_of(self, run: CurrentRun) -> dict[threading.Event, EngineLimit]:
+        if run not in self._held:
+            self._held[run] = {}
+            on_end = partial(self._on_run_end, run)
+            if self._is_green:
+                at_run_end(run, on_end)
+            else:
+                run.subject.finalizers += (on_end,)
+        return self._held[run]
+
+    def _limit_of(self, engine: Any, depth: int) -> EngineLimit:
+        """Return the limit for the tasks that hold ``depth`` connections already. The engine's copies share it."""
+        limits: dict[int, EngineLimit] = vars(engine.dialect).setdefault("greenworker_limits", {})
+        if depth not in limits:
+            limits[depth] = EngineLimit(engine, self._baseline, self._ceiling, is_nested=depth > 0)
+            self.limits.add(limits[depth])
+        return limits[depth]
+
     @contextmanager
     def _waiting(self, run: CurrentRun, depth: int) -> Iterator[None]:
-        self.nested_waiters += depth > 0
+        with self.lock:
+            self.nested_waiters += depth > 0
         try:
             with reported_wait(), time_limits_paused(run):
                 yield
         finally:
-            self.nested_waiters -= depth > 0
+            with self.lock:
+                self.nested_waiters -= depth > 0
 
     def _on_run_end(self, run: CurrentRun) -> None:
         held = self._held.pop(run)
@@ -268,9 +312,10 @@ class EngineGrowth:
 
 
 def _release(held: dict[threading.Event, EngineLimit], permit: threading.Event) -> None:
-    limit = held.pop(permit, None)
-    if limit is not None:
-        limit.release(permit)
+    with growth.lock:
+        limit = held.pop(permit, None)
+        if limit is not None:
+            limit.release(permit)
 
 
 def _on_checkin(connection: Any, entry: Any) -> None:

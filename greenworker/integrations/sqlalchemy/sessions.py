@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, ClassVar
 
 from greenworker.base.current import CurrentRun
+from greenworker.base.named_pool import AS_IN_CELERY
 from greenworker.execution.request import Request, running_request
 from greenworker.green.aio.hub_calls import in_hub
 from greenworker.green.rollback import roll_back_on_stop
@@ -65,6 +66,8 @@ class SessionUsers:
 
     def belongs_to(self, run: object) -> bool:
         """True if it is the turn of ``run``, or no other run uses it: a rollback would silently drop their objects."""
+        if AS_IN_CELERY.is_set and self.owner.is_global:  # it may also have the objects of runs that have ended
+            return False
         is_between_calls = self.owner.is_held_by(run) and not self.calls  # then even a thread's can be rolled back
         return self.owner.belongs_to(run) or is_between_calls or self._running() == [run]
 

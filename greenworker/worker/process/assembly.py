@@ -13,16 +13,16 @@ from typing import cast
 
 from greenworker.app.app import App
 from greenworker.base.gc_threshold import restore_gc_threshold
+from greenworker.base.named_pool import AS_IN_CELERY, NAMED_POOL
 from greenworker.green.patching import call_when_imported
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import ACTIVE, registry
-from greenworker.integrations.sqlalchemy.global_sessions import watch_global_sessions
-from greenworker.integrations.sqlalchemy.sessions import SessionUsers
 from greenworker.isolation.children.fork_server import ForkServer
 from greenworker.service.handover import Handover
 from greenworker.service.ipc import UNATTENDED_VARIABLE, WorkerIdentity
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
+from greenworker.settings.baseline import switches_as_in_celery
 from greenworker.worker.controller import WorkController
 from greenworker.worker.process.restart import SpawnPreflight
 from greenworker.worker.steps import BEAT_INDEX, STEPS, PoolStep
@@ -57,36 +57,31 @@ def build_worker(
         is_fork=is_fork,
         make_fork_server=partial(_make_fork_server, close=own_descriptors),
     )
-    # After the fork server has started, because children use plain connections
+    # All this comes after the fork server has started, because children use plain libraries and connections.
+    if controller.baseline.is_patched:
+        NAMED_POOL.set()
+    if switches_as_in_celery(settings):
+        AS_IN_CELERY.set()
     if controller.isolation.modes.has_green_tasks and uses_django() and registry.admit("django"):
         _share_django_connections(controller)
     if controller.baseline.pool is not None:
         restore_gc_threshold()
-    if controller.baseline.is_patched:
-        watch_global_sessions(_let_drivers_block)
-    if controller.baseline.is_prefork:
+    if controller.baseline.is_prefork or controller.baseline.is_threaded:
         call_when_imported("sqlalchemy", partial(_limit_engines, controller))
     return controller
 
 
 def _limit_engines(controller: WorkController) -> None:
-    if registry.states.get("sqlalchemy") == ACTIVE:
+    baseline = controller.baseline
+    is_native = not controller.capabilities.green
+    if is_native and baseline.is_threaded and controller.isolation.modes.has_green_tasks:
+        registry.install("sqlalchemy_threads")
+    if ACTIVE in (registry.states.get("sqlalchemy"), registry.states.get("sqlalchemy_threads")):
         from greenworker.integrations.sqlalchemy.growth import growth  # lazy: only SQLAlchemy's users need it
         from greenworker.integrations.sqlalchemy.refusals import refusal_guard
 
         refusal_guard.start(controller.isolation.database_times, lambda: controller.timer)
-        growth.start(controller.baseline.tasks_at_once, controller.settings.worker.slots.maximum)
-
-
-def _let_drivers_block() -> None:
-    for name in "psycopg2", "mysql":
-        if registry.let_block(name):
-            SessionUsers.can_wait = None
-            logger.warning(
-                "Tasks share one SQLAlchemy Session, so the %s integration is off: a query blocks all tasks, as in "
-                "Celery. To let queries overlap, give each task a Session of its own, as scoped_session does",
-                name,
-            )
+        growth.start(baseline, controller.settings.worker.slots.maximum, controller.backend)
 
 
 def _lower_priority(nice: int) -> None:

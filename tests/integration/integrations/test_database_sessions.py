@@ -111,6 +111,34 @@ def test_django_tenants_rows_stay_in_their_schema(open_scene: OpenScene, server:
     assert [orders(server, each) for each in schemas] == [sorted([*range(start, 20, 2)] * 2) for start in (0, 1)]
 
 
+def test_a_task_reads_its_own_id_in_a_transaction(project: Project) -> None:
+    assert outcomes(project.scene, "read_id_in_transaction", count=30) == [True] * 30
+
+
+@pytest.mark.parametrize("task", ["order_and_read_id", "read_id_in_orm_query"])
+def test_a_task_never_reads_the_id_of_another(project: Project, task: str) -> None:
+    for outcome in outcomes(project.scene, task, count=30):
+        assert outcome is True or (project.is_green and "share_database_connections = no" in str(outcome))
+    assert outcomes(project.scene, task, count=30) == [True] * 30
+
+
+def test_the_drivers_connection_has_no_id_of_another_task(project: Project) -> None:
+    for outcome in outcomes(project.scene, "read_id_from_driver", count=30):
+        assert outcome is True or (project.is_green and "lastval is not yet defined" in str(outcome))
+
+
+@pytest.mark.full
+def test_a_full_pool_lets_no_task_between_the_queries_of_a_blocking_driver(
+    open_scene: OpenScene, server: Postgres
+) -> None:
+    scene = open_scene("redis", results="redis")
+    server.execute("INSERT INTO shop_order (number) VALUES (0)")
+    ids = scene.send_each("wait_in_transaction_or_add_one", [(True,), (False,)] * 100)
+    with make_worker(scene, server, "-P", "gevent", "-c", "80", driver="psycopg2", ini={}):
+        assert [scene.outcome(each) for each in ids] == [None] * 200
+    assert orders(server) == [500]
+
+
 @pytest.mark.full
 def test_without_sharing_a_task_has_one_session(open_scene: OpenScene, server: Postgres) -> None:
     scene = open_scene("redis", results="redis", worker={"share_database_connections": "no"})

@@ -116,17 +116,13 @@ def test_the_wait_is_logged_once(start: Start, driver: str, open_at: str, outsid
 
 
 @pytest.mark.full
-def test_queries_block_as_in_celery_once_tasks_share_a_session(
-    server: Postgres, redis_url: str, tmp_path: Path
-) -> None:
+def test_tasks_share_a_session_as_in_celerys_gevent_pool(server: Postgres, redis_url: str, tmp_path: Path) -> None:
     files = {"project.py": load_program("shared_connection/global_session")}
     environ = {"BROKER": redis_url, "DATABASE": server.url()}
     worker = Worker(tmp_path, app="project", files=files, environ=environ, arguments=("-P", "gevent", "-c", "8"))
     with worker, celery_client(redis_url, redis_url) as client:
-        assert client.send_task("project.queries").get(timeout=30)
         for result in [client.send_task("project.meets", [8]) for _ in range(8)]:
             result.get(timeout=30)
-        worker.wait_for_line("share one SQLAlchemy Session")
 
 
 @pytest.mark.full

@@ -48,9 +48,9 @@ def rows(server):
         ("connection", "-c 4", "psycopg2"),
         ("connection", "-c auto", "psycopg"),
         ("connection", "-c 4 --isolation process", "psycopg2"),
-        ("connection", "-c 4 -P gevent", "psycopg2"),
+        ("connection", "-c 4 -P gevent --thread-safe", "psycopg2"),
         ("session", "-c 4", "psycopg2"),
-        ("session", "-c 4 -P eventlet", "psycopg"),
+        ("session", "-c 4 -P eventlet --thread-safe", "psycopg"),
     ],
 )
 def test_every_committed_row_is_stored(scene, server, start, *, shared, flags, driver):

@@ -97,6 +97,45 @@ def order_and_read_id():
     return order.pk == run_sql("SELECT lastval()")
 
 
+@shared_task(name="tests.read_id_in_transaction")
+def read_id_in_transaction():
+    Order.objects.count()
+    time.sleep(0.01)
+    with transaction.atomic():
+        return order_and_read_id()
+
+
+@shared_task(name="tests.read_id_in_orm_query")
+def read_id_in_orm_query():
+    order = Order.objects.create()
+    time.sleep(0.01)
+    current = RawSQL("currval(pg_get_serial_sequence('shop_order', 'id'))", [])
+    return Order.objects.filter(pk=order.pk).values_list(current, flat=True).get() == order.pk
+
+
+@shared_task(name="tests.read_id_from_driver")
+def read_id_from_driver():
+    order = Order.objects.create()
+    time.sleep(0.01)
+    with connection.connection.cursor() as cursor:
+        cursor.execute("SELECT lastval()")
+        return cursor.fetchone()[0] == order.pk
+
+
+@shared_task(name="tests.wait_in_transaction_or_add_one")
+def wait_in_transaction_or_add_one(waits):
+    if waits:
+        with transaction.atomic():
+            Order.objects.count()
+            time.sleep(0.5)
+        return
+    for _ in range(5):
+        order = Order.objects.get()
+        order.number += 1
+        order.save()
+        time.sleep(0.01)
+
+
 @shared_task(name="tests.save_despite_limit")
 def save_despite_limit():
     try:
