@@ -19,6 +19,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType, resolve_bases
 from typing import Any, NamedTuple
 
+from greenworker.base.named_pool import AS_IN_CELERY
 from greenworker.catalog import guard
 from greenworker.errors import PatchError
 from greenworker.green import unpatching
@@ -268,7 +269,7 @@ def _refuse_concurrent_polls() -> None:
     waiting: set[object] = set()
 
     def poll(self: object, timeout: float | None = None) -> Any:
-        if self in waiting:
+        if self in waiting and not AS_IN_CELERY.is_set:
             raise RuntimeError("concurrent poll() invocation")
         waiting.add(self)
         try:

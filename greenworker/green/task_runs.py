@@ -9,6 +9,7 @@ from typing import Any
 from weakref import WeakSet
 
 from greenworker.base.current import CurrentRun, current_run
+from greenworker.base.named_pool import AS_IN_CELERY
 from greenworker.base.stopwatch import TimedConnectionWait
 from greenworker.green.garbage import after_settling
 from greenworker.green.rollback import has_transaction
@@ -45,8 +46,15 @@ def note_connection(connection: object) -> None:
 
 def _close_dropped(run: Any) -> None:
     """A failed task's variables are in a cycle with its exception. An idle worker would keep their locks for ever."""
-    if any(has_transaction(run, connection) for connection in run.connections):
+    if any(has_transaction(run, each) or _has_unowned_transaction(each) for each in run.connections):
         after_settling.collect_soon()
+
+
+def _has_unowned_transaction(connection: Any) -> bool:
+    """Where tasks take no turns, no transaction has an owner. So ask the driver. Only PostgreSQL's can tell."""
+    if not AS_IN_CELERY.is_set or getattr(connection, "closed", True):
+        return False
+    return bool(connection.info.transaction_status)
 
 
 @contextmanager

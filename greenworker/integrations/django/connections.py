@@ -64,7 +64,16 @@ def share_connections(
         return limits.usual(connections - children())
 
     has_sessions = has_sessions or SharedFlag()
-    pool = DatabasePool(backend, usual_limit, limits.overflow, timeout, children=children, has_sessions=has_sessions)
+    is_threaded = baseline is not None and baseline.is_threaded
+    pool = DatabasePool(
+        backend,
+        usual_limit,
+        limits.overflow,
+        timeout,
+        children=children,
+        has_sessions=has_sessions,
+        celery_limit=limits.ceiling if is_threaded else 0,
+    )
     touch_log = TouchLog(pool)
     db.connections.greenworker_touch_log = touch_log  # The worker's diagnostics read it from there.
     value_readers = ValueReaders()

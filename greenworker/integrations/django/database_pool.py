@@ -17,6 +17,7 @@ Invariants:
 * Tasks that hold permits may be waiting for a task that has none. So if no permit has changed hands for STALL_TIMEOUT,
   the first waiter may exceed the limit, up to a bound. A logging handler that writes to the database holds a lock that
   all tasks need, so it goes first and may exceed the limit at once.
+* In place of Celery's pool of threads, a task that has waited long may try to connect, as it would have there.
 * A task's time limits do not run while it waits to be admitted. In prefork it would not have started yet.
 * A refused task waits only for connections that this worker holds. Otherwise it fails, as in prefork.
 * After a server has refused a connection, its database has a lower limit for a while, which is called a *backoff*.
@@ -50,6 +51,7 @@ logger = logging.getLogger("greenworker.middleware.database_pool")  # Users' log
 # These extra permits are enough for the threads of one task's ThreadPoolExecutor. With the default limit, the total
 # still stays below PostgreSQL's default of 100 connections.
 RESERVE = 40
+OVERDUE_SHARE = 0.2  # of the timeout. After it, a task that would not wait in Celery's pool of threads is admitted.
 
 # All of the following are seconds.
 WAIT_TIMEOUT = 300.0  # A task waits this long for a permit, because a late task is better than a failed one.
@@ -109,6 +111,7 @@ class DatabasePool:
         *,
         children: Callable[[], int],
         has_sessions: SharedFlag,
+        celery_limit: int = 0,
     ) -> None:
         """Create an empty pool.
 
@@ -116,7 +119,9 @@ class DatabasePool:
         * ``overflow`` is how many more are admitted during a stall.
         * ``children`` returns how many connections the worker's child processes may be holding.
         * ``has_sessions`` tells those processes whether this pool has any sessions open.
+        * ``celery_limit`` is how many tasks have a session at once in Celery's pool of threads, if the project has one.
         """
+        self._celery_limit = celery_limit
         self._usual_limit = usual_limit
         self._has_sessions = has_sessions
         self._count_child_connections = children
@@ -416,12 +421,18 @@ class DatabasePool:
         """Return by how many borrowers the limit may be exceeded to admit this waiter."""
         if self._overflow == 0:  # This means that the project has an own pool, which has no further sessions to give.
             return 0
+        is_overdue = time.monotonic() - waiter.since >= self.timeout * OVERDUE_SHARE
+        if is_overdue and self._celery_limit > self.limit + self._overflow and not self._has_backoff():
+            return self._celery_limit - self.limit
         # A logging handler must get in even when tasks have taken all the overflow.
         if waiter.permit.is_for_log_handler:
             return self._overflow + 1
         if self._is_stalled(waiter):
             return self._overflow
         return 0
+
+    def _has_backoff(self) -> bool:
+        return self._limit_with_backoff() < self.limit
 
     def _grant_extra_permits(self, borrower: Borrower) -> None:
         """Give permits to the waiting threads of a task that is already admitted. Call with the lock."""

@@ -102,6 +102,20 @@ def test_no_update_is_lost_with_psycopg2(project: Project, server: Postgres, kin
     assert server.execute("SELECT number FROM counter") == [(200,)]
 
 
+@pytest.mark.parametrize("kind", [CELERY, OURS])
+def test_a_forgotten_transaction_does_not_block_the_next_task(project: Project, kind: str) -> None:
+    with project.worker(kind, "gevent", "-c", "1"):
+        for way in "return", "thread-local":
+            assert outcomes(project.send("leave_locked", [(way,)] * 3)) == [None] * 3, way
+
+
+def test_a_failed_task_does_not_keep_its_locks(project: Project, server: Postgres) -> None:
+    with project.worker(OURS, "gevent", "-c", "1"):
+        assert outcomes(project.send("leave_locked", [("session",)] * 3)) == [None] * 3
+        assert isinstance(outcomes(project.send("leave_locked", [("failure",)]))[0], LookupError)
+        wait_until(lambda: not server.execute("SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction'"))
+
+
 def test_a_wait_for_the_server_lets_no_task_between_two_transactions(project: Project, server: Postgres) -> None:
     results = project.send("add_one_in_two_transactions", [(True,), (True,), (False,)] * 100)
     with project.worker(OURS, "gevent", "-c", "200"):

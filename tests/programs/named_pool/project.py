@@ -20,6 +20,7 @@ import psycopg
 import psycopg2
 from celery import Celery
 from sqlalchemy import create_engine, text
+from sqlalchemy.orm import scoped_session, sessionmaker
 
 app = Celery("project", broker=os.environ["BROKER"], backend=os.environ["BROKER"])
 DATABASE = os.environ["DATABASE"]
@@ -29,6 +30,8 @@ large_engine = create_engine(SQLALCHEMY_URL, pool_size=200, max_overflow=8)
 small_engine = create_engine(SQLALCHEMY_URL, pool_size=4, max_overflow=0)
 default_engine = create_engine(SQLALCHEMY_URL)
 clients = {"httpx": httpx.Client(timeout=60), "httpx2": httpx2.Client(timeout=60)}
+scoped = scoped_session(sessionmaker(default_engine))
+local = threading.local()
 tenant = contextvars.ContextVar("tenant", default="nobody")
 
 
@@ -126,6 +129,21 @@ def add_one_in_two_transactions(waits):
         number = connection.scalar(text("SELECT number FROM counter"))
     with large_engine.begin() as connection:
         connection.execute(text("UPDATE counter SET number = :number"), {"number": number + 1})
+
+
+@app.task
+def leave_locked(way):
+    """Lock the row, and end without a commit. The next task cannot wait for a cleanup, because its query blocks."""
+    statement = "SET lock_timeout = 3000; UPDATE counter SET number = 1"
+    if way == "session":
+        scoped.execute(text(statement))
+        return
+    connection = psycopg2.connect(DATABASE)
+    connection.cursor().execute(statement)
+    if way == "thread-local":
+        local.connection = connection
+    elif way == "failure":
+        raise LookupError
 
 
 @app.task

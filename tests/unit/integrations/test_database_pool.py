@@ -1,6 +1,8 @@
 """The pool of Django's connections. Its scenarios with a real server are in ``django_scenes``."""
 
 import math
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -14,6 +16,21 @@ POSTGRES_WAIT = 5.0  # seconds for which DROP DATABASE waits for the other sessi
 
 def test_an_idle_session_is_closed_before_drop_database_gives_up() -> None:
     assert MAX_IDLE + CHECK_INTERVAL < POSTGRES_WAIT
+
+
+def test_no_task_times_out_that_would_have_a_connection_in_celerys_pool() -> None:
+    pool = DatabasePool(
+        get_backend("threads"), lambda usable: 2, 1, 5, children=int, has_sessions=SharedFlag(), celery_limit=6
+    )
+    all_admitted = threading.Barrier(6, timeout=20)
+
+    def hold(_: int) -> None:
+        pool.acquire(pool.current_thread_permit)
+        all_admitted.wait()
+        pool.release(pool.current_thread_permit)
+
+    with ThreadPoolExecutor(6) as threads:
+        list(threads.map(hold, range(6)))
 
 
 @pytest.mark.parametrize(
