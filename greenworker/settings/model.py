@@ -430,7 +430,7 @@ class GuardianSettings:
         Duration(minimum=2 * units.SECOND),
         "If the event loop is blocked for this long without using CPU, the worker logs the task, requeues its messages "
         "and exits with code 75 so that it can be restarted (gevent and eventlet pools). In a Celery project that "
-        "names one of those pools without --thread-safe, that happens only if this is set.",
+        "names one of those pools, that happens only if this is set.",
     )
 
 
