@@ -192,7 +192,7 @@ ROWS = (
         patches={
             "psycopg:Connection": "__init__ cancel notifies rollback wait",
             "psycopg:Cursor": "stream",
-            "psycopg.waiting": "wait",
+            "psycopg.waiting": "wait wait_connect",
         },
         optional_names={"psycopg:Connection()": "_pipeline lock wait"},
         unchecked_names={"psycopg.waiting": "wait_c"},

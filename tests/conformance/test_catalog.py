@@ -16,6 +16,7 @@ from tests.support.worker import Worker
 NOT_ALWAYS_PATCHED = {
     *("redis:Connection.read_response", "redis:Connection.send_packed_command"),  # redis-py 4
     "functools:RLock",  # Python 3.11
+    "psycopg.waiting:wait_connect",  # eventlet
     "threading:_start_new_thread",
     "threading:_start_joinable_thread",
     *("_thread:start_new_thread", "multiprocessing.connection:wait", "billiard.connection:wait"),  # eventlet

@@ -31,7 +31,10 @@ READERS = {
     ),
 }
 # Each of those has one of these words. Searching for them is much faster than the patterns, and done for every query.
-WORDS = ("lastval", "currval", "@@", "_id(", "_id (", "_identity", "_rows", "row_count", "show ", "previous value")
+WORDS = (
+    *("lastval", "currval", "previous value", "last_insert_id", "scope_identity"),
+    *("found_rows", "row_count", "show ", "@@"),
+)
 SETS_ID = re.compile(r"\binsert\b|\b(next|set)val\b|\bnext value for\b|\blast_insert_id\s*\(\s*[^\s)]")
 
 
@@ -63,13 +66,13 @@ class Trail:
                 return True
         kind = text[: len(SELECT)]
         if kind not in (SELECT, INSERT) or "tval" in text:  # as in ``WITH ... INSERT`` or ``SELECT nextval(...)``
-            self._record(text)
+            self._note(text)
         else:
             self._here.add(kind)
             self._here.add(ANY)
         return False
 
-    def _record(self, text: str) -> None:
+    def _note(self, text: str) -> None:
         self._here.add(ANY)
         if SETS_ID.search(text):
             self._here.add(INSERT)
@@ -87,7 +90,7 @@ class Trail:
                     "share_database_connections = no, or put the task's inserts and this query in one atomic() "
                     "block. Until the worker restarts, later runs of this task keep a connection of their own."
                 )
-        self._record(text)
+        self._note(text)
 
     def _is_own(self, kind: str, text_before: str) -> bool:
         if kind == INSERT:

@@ -17,7 +17,13 @@ pytestmark = pytest.mark.environment("flags")
 
 MODULES = ["project", "connections", "exits", "lazy_log", "sessions", "threads"]
 GREEN = "--task-begins-green -c 3"
-WORKERS = [GREEN, "--task-begins-green --min-concurrency 3", "--isolation process -c 3", "-P eventlet -c 3", "prefork"]
+WORKERS = [
+    GREEN,
+    "--task-begins-green --min-concurrency 3",
+    "--isolation process -c 3",
+    "-P eventlet --thread-safe -c 3",
+    "prefork",
+]
 batches = itertools.count()
 
 

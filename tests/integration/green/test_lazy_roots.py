@@ -39,7 +39,7 @@ def plain(certificates: Path) -> Any:
 @pytest.fixture(scope="module", params=["gevent", pytest.param("eventlet", marks=pytest.mark.full)])
 def scene(request: pytest.FixtureRequest, open_module_scene: OpenScene, certificates: Path) -> Iterator[Scene]:
     scene = open_module_scene("redis", results="redis")
-    with worker(scene, certificates, "-P", request.param):
+    with worker(scene, certificates, "-P", request.param, "--thread-safe"):
         yield scene
 
 

@@ -20,8 +20,8 @@ SETUPS = [
     pytest.param(("--thread-safe", "-c", "auto"), id="green"),
     pytest.param(("-c", "4"), id="default", marks=full),
     pytest.param(("-P", "gevent", "--isolation", "process", "-c", "4"), id="process", marks=full),
-    pytest.param(("-P", "gevent", "-c", "20"), id="gevent", marks=full),
-    pytest.param(("-P", "eventlet", "-c", "20"), id="eventlet", marks=full),
+    pytest.param(("-P", "gevent", "--thread-safe", "-c", "20"), id="gevent", marks=full),
+    pytest.param(("-P", "eventlet", "--thread-safe", "-c", "20"), id="eventlet", marks=full),
 ]
 
 

@@ -145,11 +145,12 @@ def test_after_a_backlog_other_workers_get_the_room_back(scene, server):
     wait_until(lambda: connections_of(server, "shop") == min(cpu_count(), 40), timeout=60)
 
 
-def test_with_eventlet_the_pool_fills_as_in_celerys_eventlet_worker(scene, server):
-    server.execute("ALTER ROLE shop CONNECTION LIMIT 40")
-    ids = start_waiting(scene, 40)
-    (worker,) = start(scene, server.url(), "-P eventlet -c 200")
-    wait_until(lambda: queried(scene) == 40, timeout=60)
+@pytest.mark.parametrize("pool", ["eventlet", "threads"])
+def test_in_a_named_pool_twenty_tasks_need_no_room(scene, server, pool):
+    server.execute("ALTER ROLE shop CONNECTION LIMIT 22")
+    ids = start_waiting(scene, 20)
+    (worker,) = start(scene, server.url(), f"-P {pool} -c 200")
+    wait_until(lambda: queried(scene) == 20, timeout=60)
     finish(scene, ids)
     assert "Tasks wait for SQLAlchemy's connections" not in worker.output
 
