@@ -1,4 +1,4 @@
-"""django-mysql's counter, MySQL's switch for foreign keys, and a mysqlclient connection that several tasks use."""
+"""Values of the session, the switch for foreign keys, and a mysqlclient connection that several tasks use."""
 
 import contextlib
 import sys
@@ -11,6 +11,7 @@ import MySQLdb
 from django.conf import settings
 
 from greenworker.base.current import CURRENT
+from greenworker.base.named_pool import AS_IN_CELERY
 from greenworker.green.backends import get_backend
 from greenworker.integrations.django.connections import share_connections
 from greenworker.pool.slots import JobRun
@@ -28,7 +29,7 @@ for statement in (
 database = {"ENGINE": "django.db.backends.mysql", "NAME": "counters", "USER": "root", "HOST": sys.argv[2]}
 settings.configure(DATABASES={"default": database})
 django.setup()
-from django.db import connection, models
+from django.db import NotSupportedError, connection, models
 from django_mysql.models.functions import LastInsertId
 
 
@@ -76,3 +77,44 @@ def checks_foreign_keys(number):
 
 share_connections(get_backend(POOL), 4, share="always")
 assert concurrently(checks_foreign_keys, 40).count("ON") == 20
+
+
+def reads_own_values(number):
+    """Return whether the values are the caller's, or None if the query is refused."""
+    try:
+        rows = Note.objects.bulk_create(Note(text=str(number)) for _ in range(number + 1))
+        first = Note.objects.filter(text=str(number)).earliest("pk").pk
+        Note.objects.filter(text=str(number)).update(text="seen")
+        time.sleep(0.01)
+        with connection.cursor() as own:
+            own.execute("SELECT LAST_INSERT_ID()" if number % 2 else "SELECT ROW_COUNT()")
+            return own.fetchone()[0] == (first if number % 2 else len(rows))
+    except NotSupportedError:
+        return None
+    finally:
+        connection.close()
+
+
+class Note(models.Model):
+    text = models.CharField(max_length=10)
+
+    class Meta:
+        app_label = "shop"
+
+
+shared.cursor().execute("CREATE TABLE shop_note (id int AUTO_INCREMENT PRIMARY KEY, text varchar(10))")
+share_connections(get_backend(POOL), 4)
+assert False not in concurrently(reads_own_values, 40)
+
+AS_IN_CELERY.set()
+order = []
+
+
+def query_between_notes(number):
+    order.append(number)
+    shared.cursor().execute("SELECT SLEEP(0.01)")
+    order.append(number)
+
+
+concurrently(query_between_notes, 3)
+assert order[::2] == order[1::2]
