@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 import heapq
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -408,11 +408,12 @@ class ConcurrencyPolicy:
             limit = max(limit, self._baseline - others)
         return limit, cause, reason
 
-    def services(self, now: float) -> dict[str, dict[str, Any]]:
-        """Describe the busiest hosts, and those that have failed most often in a row."""
+    def services(self, now: float, also: Iterable[str] = ()) -> dict[str, dict[str, Any]]:
+        """Describe the busiest hosts, those that have failed most often in a row, and ``also`` these."""
         called = (each for each in self._services.values() if each.calls)
         busiest = heapq.nlargest(MAX_LISTED, called, key=lambda each: each.activity(now))
-        return {each.host: each.describe(now) for each in busiest + self._worst_first(now)[:MAX_LISTED_FAILING]}
+        listed = [*busiest, *self._worst_first(now)[:MAX_LISTED_FAILING], *map(self._service, also)]
+        return {each.host: each.describe(now) for each in listed}
 
     def failing_hosts(self, now: float) -> dict[str, Any]:
         """Count the hosts whose last call has failed, and describe the worst."""
@@ -428,9 +429,10 @@ class ConcurrencyPolicy:
         return sorted(recent, key=lambda each: -each.failures_in_a_row)
 
     def swallowed(self, now: float) -> dict[str, dict[str, Any]]:
-        """Describe the hosts whose refusals tasks have lately swallowed."""
+        """Describe the hosts that have lately refused calls. Those whose refusals tasks have swallowed matter most."""
         found = [(host, each.swallowed(now)) for host, each in self._services.items() if each.refusals]
-        return dict([(host, row) for host, row in found if row["runs"]][-MAX_LISTED:])
+        refusing = [(host, row) for host, row in found if row["runs"] or row["tasks"]]
+        return dict(sorted(refusing, key=lambda pair: bool(pair[1]["runs"]))[-MAX_LISTED:])
 
     def outages(self, now: float) -> dict[str, dict[str, Any]]:
         """Describe the hosts that refuse every call."""

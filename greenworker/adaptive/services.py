@@ -221,7 +221,11 @@ class Service:
         refuses_all = self._in_a_row >= CUSTOMER_REFUSALS
         return {
             "runs": {task: each.runs for task, each in recent.items() if each.is_user or refuses_all},
-            "is_one_of_many": not (self.users and any(each.is_user for each in recent.values())) and refuses_all,
+            "tasks": sorted(user.name for user in self.users) if now < self._refused_at + RECENT else [],
+            "calls": self.refusals,
+            "is_one_of_many": not (self.users and any(each.is_user for each in recent.values()))
+            and refuses_all
+            and bool(recent),
             "refusal": self.last_refusal,
             "at_once": at_once,
             "is_occasional": self._share_at_refusal <= MAX_USUAL and not self.ceiling.learned,

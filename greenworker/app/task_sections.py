@@ -49,6 +49,7 @@ def prepare_tasks(app: App) -> None:
             except SettingsError as exc:
                 problems += exc.problems
     problems += _unknown_fair_keys(app)
+    problems += _hosts_without_store(app.settings)
     if problems:
         raise SettingsError(problems[:MAX_PROBLEMS])
 
@@ -125,6 +126,20 @@ def _unknown_fair_keys(app: App) -> list[str]:
         except ValueError as exc:
             problems.setdefault(pattern, str(exc))
     return [problem for pattern, problem in problems.items() if pattern not in fitting]
+
+
+def _hosts_without_store(settings: Settings) -> list[str]:
+    """Return a problem for each ``[host PATTERN]`` whose ``max_running`` several processes cannot count together."""
+    has_processes = (settings.worker.processes or 1) > 1
+    needing = [
+        f"host {pattern}"
+        for pattern, section in settings.hosts.items()
+        if section.max_running and (has_processes or section.running_scope == "cluster")
+    ]
+    if needing and (store := limit_store(settings)) is not None:
+        store.close()
+        return []
+    return [f"{settings.origin(name, 'max_running')}: [{name}] {no_limit_store(settings)}" for name in needing]
 
 
 def _check_limits(app: App, task: Task) -> None:

@@ -10,6 +10,7 @@ REDIS = Versions("redis", "4.3", "8.2")
 
 # Reasons that several rows have
 CAUGHT = "Tasks catch their errors, so their outcomes do not show an overload."
+COUNTS_NOTHING = "A client knows nothing of the calls of other clients and processes."
 FEW_LOGINS = "SSH servers drop logins beyond a few at once."
 LIMITED_CLIENT = "A client has 100 connections, however many tasks share it."
 OWN_CONNECTION = "A call without a shared client opens a connection of its own."
@@ -24,6 +25,7 @@ NO_REUSE = "reuse_connections has no effect on its calls: share one client betwe
 POOL_TIMEOUTS = "Tasks that share a client can fail with PoolTimeout: give it limits with a higher max_connections"
 SLOW_CLIENT = "A shared client takes more CPU time"
 UNOBSERVED = "Refusals that tasks catch do not lower their concurrency: set max_running if the service has a limit"
+UNLIMITED_CALLS = "[host PATTERN] may not limit its calls: limit the tasks that make them, in [limit PATTERN]"
 UNLIMITED_LOGINS = "Nothing limits how many tasks log in to an SSH server at once: set max_running"
 UNTIMED = "The time of its queries counts as other time"
 
@@ -389,7 +391,7 @@ ROWS = (
         in_children=True,
         patches={"requests:Session": "__init__"},
         private_names={
-            "urllib3:HTTPConnectionPool": "_new_conn _put_conn",
+            "urllib3:HTTPConnectionPool": "_make_request _new_conn _put_conn",
             "urllib3:PoolManager": "_new_pool",
             "http.client:HTTPConnection()": "_HTTPConnection__response",
         },
@@ -533,6 +535,88 @@ ROWS = (
         code="integrations/calls/smtp.py",
         in_children=True,
         patches={"smtplib:SMTP": "connect data docmd ehlo getreply helo login mail rcpt sendmail starttls"},
+    ),
+    Row(
+        name="http_hosts",
+        module="http.client",
+        kind=Kind.LIMITER,
+        installer="calls.limits:install_http_client",
+        change="With `[host PATTERN]`, calls wait for their turn.",
+        reason=COUNTS_NOTHING,
+        loss=UNLIMITED_CALLS,
+        code="integrations/calls/limits.py",
+        in_children=True,
+        patches={
+            "http.client:HTTPConnection": "close getresponse putrequest",
+            "http.client:HTTPResponse": "_close_conn",
+        },
+        private_names={"http.client:HTTPResponse": "_close_conn"},
+    ),
+    Row(
+        name="urllib3_hosts",
+        module="urllib3.connectionpool",
+        kind=Kind.LIMITER,
+        installer="calls.limits:install_urllib3",
+        change="With `[host PATTERN]`, calls wait before they take a connection.",
+        reason=COUNTS_NOTHING,
+        loss=UNLIMITED_CALLS,
+        code="integrations/calls/limits.py",
+        tested=Versions("urllib3", "1.26", "2.8"),
+        in_children=True,
+        patches={"urllib3.connectionpool:HTTPConnectionPool": "_get_conn"},
+        private_names={"urllib3.connectionpool:HTTPConnectionPool": "_get_conn"},
+    ),
+    Row(
+        name="httpx_hosts",
+        module="httpx",
+        kind=Kind.LIMITER,
+        installer="calls.limits:install_httpx",
+        change="With `[host PATTERN]`, calls wait for their turn.",
+        reason=COUNTS_NOTHING,
+        loss=UNLIMITED_CALLS,
+        code="integrations/calls/limits.py",
+        tested=HTTPX,
+        in_children=True,
+        patches={"httpx:AsyncHTTPTransport": "handle_async_request", "httpx:HTTPTransport": "handle_request"},
+    ),
+    Row(
+        name="httpx2_hosts",
+        module="httpx2",
+        kind=Kind.LIMITER,
+        installer="calls.limits:install_httpx2",
+        change="With `[host PATTERN]`, calls wait for their turn.",
+        reason=COUNTS_NOTHING,
+        loss=UNLIMITED_CALLS,
+        code="integrations/calls/limits.py",
+        tested=HTTPX2,
+        in_children=True,
+        patches={"httpx2:AsyncHTTPTransport": "handle_async_request", "httpx2:HTTPTransport": "handle_request"},
+    ),
+    Row(
+        name="aiohttp_hosts",
+        module="aiohttp",
+        kind=Kind.LIMITER,
+        installer="calls.limits:install_aiohttp",
+        change="With `[host PATTERN]`, calls wait for their turn.",
+        reason=COUNTS_NOTHING,
+        loss=UNLIMITED_CALLS,
+        code="integrations/calls/limits.py",
+        tested=Versions("aiohttp", "3.9", "3.14"),
+        in_children=True,
+        patches={"aiohttp:ClientSession": "_request"},
+        private_names={"aiohttp:ClientSession": "_request"},
+    ),
+    Row(
+        name="smtp_hosts",
+        module="smtplib",
+        kind=Kind.LIMITER,
+        installer="calls.limits:install_smtp",
+        change="With `[host PATTERN]`, connections and mails wait for their turn.",
+        reason=COUNTS_NOTHING,
+        loss=UNLIMITED_CALLS,
+        code="integrations/calls/limits.py",
+        in_children=True,
+        patches={"smtplib:SMTP": "close connect sendmail"},
     ),
     Row(
         name="paramiko",

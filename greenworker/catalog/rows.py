@@ -20,12 +20,13 @@ NO_NAMES: Names = {}
 
 
 class Kind(Enum):
-    """When a row's change is made. The first five kinds are integrations, which ``integrations/registry`` installs."""
+    """When a row's change is made. The first six kinds are integrations, which ``integrations/registry`` installs."""
 
     GREEN = auto()  # in green pools, when its module is imported; the installer gets a DriverThreads
     OBSERVER = auto()  # likewise, but not before the project has loaded, so that it wraps the hooks of APM agents
     TIMER = auto()  # like an observer, but in all pools, and only with [worker] time_breakdown
     REUSE = auto()  # in all pools, when its module is imported, and only with [worker] reuse_connections
+    LIMITER = auto()  # like a timer, but only with [host PATTERN]
     WIRED = auto()  # by the step of startup that has its arguments
     REQUIRED = auto()  # by the worker's own code, which calls ``guard.require`` because it cannot do without
     BUILT_IN = auto()  # by the worker's own code, which asks ``guard.is_usable`` if the row has private names

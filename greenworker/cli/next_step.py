@@ -24,7 +24,7 @@ from greenworker.diagnosis.losses import NOTABLE_SHARE
 from greenworker.diagnosis.model import Deployment, Finding, max_running, section_for
 from greenworker.diagnosis.tasks import TaskSummary, known_to_share
 from greenworker.settings.ini import OWN_DROP_INS, SERVICE_DIRECTORY
-from greenworker.settings.named import GREEN, PROCESS
+from greenworker.settings.named import GREEN, PROCESS, split_host
 from greenworker.settings.table import ROW_BY_NAME
 
 WANTED_GAIN = 4  # times the baseline; if fewer runs fit on a core, the core would be the limit
@@ -215,6 +215,8 @@ def _present_values(proposal: Proposal, found: Deployment) -> tuple[dict[str, st
     kind, _, pattern = proposal.section.partition(" ")
     if kind == "worker":
         return {}, ""
+    if kind == "host":
+        return _present_host_values(proposal, found)
     count = proposal.values.get("max_running")
     present = None
     for node, setup in zip(found.facts.values(), setups(found), strict=True):
@@ -234,6 +236,22 @@ def _present_values(proposal: Proposal, found: Deployment) -> tuple[dict[str, st
                 return {}, "only one section applies to a task: merge it with those that you have"
             present = values
     return present or {}, ""
+
+
+def _present_host_values(proposal: Proposal, found: Deployment) -> tuple[dict[str, str], str]:
+    """Like ``_present_values``, for a host."""
+    name, _ = split_host(proposal.section.removeprefix("host "))
+    present: dict[str, str] = {}
+    for setup in setups(found):
+        for header in {each.rpartition(".")[0] for each in setup.task_settings if each.startswith("host ")}:
+            if header == proposal.section:
+                present = _section_values(setup, header)
+            elif patterns.matches(name, split_host(header.removeprefix("host "))[0]):
+                return {}, f"only one section applies to a host: merge it with [{one_line(header)}]"
+    count = proposal.values.get("max_running")
+    if isinstance(count, int) and 0 < int(present.get("max_running", 0)) < count:
+        return {}, "it would raise the host's present max_running"
+    return present, ""
 
 
 def _section_values(setup: Setup, header: str) -> dict[str, str]:

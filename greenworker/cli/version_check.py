@@ -39,6 +39,6 @@ def check_integrations(settings: Settings) -> None:
     for name, row in INTEGRATIONS.items():
         suits_pool = row.kind is not Kind.GREEN or settings.worker.pool in GREEN_POOLS
         is_off = name in settings.worker.disabled_integrations or registry.is_off(name)
-        is_wanted = row.kind is not Kind.REUSE or settings.worker.reuse_connections
+        is_wanted = {Kind.REUSE: settings.worker.reuse_connections, Kind.LIMITER: settings.hosts}.get(row.kind, True)
         if row.module in sys.modules and suits_pool and is_wanted and not is_off:
             guard.is_usable(name)

@@ -77,7 +77,7 @@ def _setup(node: Node) -> Setup:
         arguments=list(mask_arguments(sys.argv[1:])),
         variables=[row.variable for row in ROWS if row.variable in os.environ],
         default_files=[str(default_file)] if default_file else [],
-        task_settings={key: value for key, value in given.items() if key.startswith(("task ", "limit "))},
+        task_settings={key: value for key, value in given.items() if key.startswith(("task ", "limit ", "host "))},
         name=node.settings.worker_name,
         baseline=baseline.concurrency,
         is_prefork=baseline.is_prefork,
@@ -242,19 +242,15 @@ def _login_limit(node: Node, task: TaskState) -> Limit | None:
 
 
 def _met_limit(node: Node, task: TaskState, tally: Tally) -> Limit | None:
-    """Return the runs at once above which a service has refused a name's calls, or its runs have slowed and failed."""
+    """Return the runs at once above which a name's runs have slowed and failed. Refusals need ``[host PATTERN]``."""
     if task.limit is None:
         return None
     if task.fixed_service is not None:  # For mail and SSH, a max_running would lift the worker's own, lower limit.
         return None
-    for service in task.services:
-        calls_at_once = service.ceiling.learned  # for all the task names that use it
-        if calls_at_once and not service.refused_account:  # A refusal of one account is no limit of the service.
-            return Limit(int(calls_at_once / len(service.users)), f"{service.host} has refused calls")
     limit, cause, reason = node.scheduler.statistics.policy.explain(task, time.monotonic())
     if task.limit.takes_turns:  # Its runs end one at a time, so even the baseline concurrency is too many.
         limit = min(limit, TAKING_TURNS)
     # A limit that was lowered only because runs got slower may rise again. So it counts only if runs above the baseline
-    # have also failed, and not just by refusals, which the loop above has judged.
+    # have also failed, and not just by refusals.
     has_failed = tally.bad["above"] > 0 and tally.bad["all"] > tally.refused
     return Limit(limit, reason) if cause == "slower" and has_failed else None

@@ -191,7 +191,8 @@ def task_costs(node: Node, recent: bool = False) -> Any:
 
     They cover the runs since the node's start. Celery nodes do not support this command.
     """
-    return {**node.costs.report(recent=recent), "in_children": list(isolation(node)["tasks"])}
+    in_children, host_waits = list(isolation(node)["tasks"]), node.scheduler.statistics.host_waits()
+    return {**node.costs.report(recent=recent), "in_children": in_children, "host_waits": host_waits}
 
 
 @commands.inspect
@@ -497,7 +498,8 @@ def services(node: Node) -> Any:
     The reply has the 20 busiest hosts, and the ten that have failed most often in a row. For each, it has the ``tasks``
     that call it, the calls ``running`` now, the ``seconds`` of a recent call, ``calls_per_minute``,
     ``refusals_per_minute``, all ``refusals`` so far, the ``failures`` of any kind with the ``last_failure``, and the
-    ``limit`` on its tasks at once with its ``reason``. Celery nodes do not support this command.
+    ``limit`` on its tasks at once with its ``reason``. Under ``[host PATTERN]``, it has the calls that are ``waiting``,
+    and the ``wait_seconds`` of a recent one. Celery nodes do not support this command.
     """
     return node.scheduler.statistics.services()
 

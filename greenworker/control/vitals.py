@@ -238,7 +238,7 @@ class Vitals:
         with statistics.lock:
             swallowed: dict[str, dict[str, Any]] = statistics.policy.swallowed(now)
         for row in swallowed.values():
-            row["bursts"] = max(statistics.by_name[task].tally.bursts.total for task in row["runs"])
+            row["bursts"] = max(statistics.by_name[task].tally.bursts.total for task in (*row["runs"], *row["tasks"]))
         return swallowed
 
     def _outages(self, now: float) -> dict[str, dict[str, Any]]:

@@ -25,7 +25,7 @@ from greenworker.diagnosis.model import (
     max_running,
     section_for,
 )
-from greenworker.diagnosis.refusals import MIN_FAILURES, check_refusals
+from greenworker.diagnosis.refusals import MIN_FAILURES, tasks_with_host_cure
 
 NOTABLE_SHARE = 0.01  # of a name's runs; fewer bad ones appear only in the doctor's table
 MORE_OFTEN = 2  # times
@@ -66,7 +66,7 @@ class Losses:
 
     @property
     def met_limit(self) -> int:
-        """The runs at once above which the workers have seen refusals or slower runs, or 0."""
+        """The runs at once above which the workers have seen slower runs that fail, or 0."""
         return sum(each.limit for each in self.met_limits)
 
     def share(self, condition: str) -> float:
@@ -113,14 +113,14 @@ class Losses:
 
 
 def check_losses(found: Deployment) -> Iterator[Finding]:
-    # Other rules report some of the same runs, so avoid a second piece of advice. ``check_refusals`` proposes the
-    # [limit] sections in ``limited``, ``check_failing_hosts`` reports the hosts, and ``check_locks`` the lock errors.
-    limited = {section for finding in check_refusals(found) for section in finding.sections}
+    # Other rules report some of the same runs, so avoid a second piece of advice. ``check_refusals`` proposes a section
+    # for the hosts of ``limited``, ``check_failing_hosts`` reports the hosts, and ``check_locks`` the lock errors.
+    limited = tasks_with_host_cure(found)
     host_failures = (host for node in found.vitals.values() for host in node.failing_hosts.worst.values())
     with_failing_hosts = {task for host in host_failures if host.calls >= MIN_FAILURES for task in host.tasks}
     for task in _all_losses(found):
         in_children = {section_for("task", task.name): {"isolation": "process"}}
-        has_other_cure = section_for("limit", task.name) in limited or (task.lock and task.gives_up_at_lock)
+        has_other_cure = task.name in limited or (task.lock and task.gives_up_at_lock)
         if task.sign and task.is_green:
             text = f'{task.describe("all")}. "{task.sign}" is a sign that its runs share a client'
             yield _with_sections(text, "give each run its own client, or set", in_children)

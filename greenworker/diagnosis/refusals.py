@@ -1,4 +1,4 @@
-"""Finds services that are down, and tasks that succeed although their calls are refused, and so may be losing work."""
+"""Finds services that are down or refuse calls, and tasks that succeed although their calls are refused."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ MAX_HOSTS = 5  # that a finding names
 MIN_FAILURES = 5  # calls in a row to one host, or hosts
 MAX_TASKS = 5  # for which a section is printed
 RETRY = "have the task retry a refused call"
+WITHIN = "stay within what the service has accepted"
 OCCASIONAL = "Most calls are accepted, so look for one broken customer first. If the load is to blame, try"
 NEEDS_STORE = "# This also needs [cluster] store_url, with the URL of a Redis or PostgreSQL server."
 
@@ -139,36 +140,49 @@ def check_refusals(found: Deployment) -> Iterator[Finding]:
         runs: Counter[str] = Counter()
         for report in hosts.reports:
             runs.update(report.runs)
-        text = (
-            f"{runs.total():,} run(s) of {listing(runs)} succeeded although their call to {listing(hosts.names)} "
-            f"failed ({listing(report.refusal for report in hosts.reports)}), so their work may be lost"
-        )
-        advice, sections = _limit_advice(found, hosts, [task for task, _ in runs.most_common(MAX_TASKS)])
-        yield Finding(WARNING, "refusals", text, RETRY + advice, "refused_calls", hosts.names[0], sections=sections)
+        refusals = listing(report.refusal for report in hosts.reports)
+        advice, sections = _limit_advice(found, hosts)
+        if runs:
+            text = (
+                f"{runs.total():,} run(s) of {listing(runs)} succeeded although their call to {listing(hosts.names)} "
+                f"failed ({refusals}), so their work may be lost"
+            )
+            fix = RETRY + advice
+        elif sections:
+            calls = sum(report.calls for report in hosts.reports)
+            tasks = listing(task for report in hosts.reports for task in report.tasks)
+            text = f"{hosts.names[0]} has refused {calls:,} calls of {tasks} ({refusals})"
+            fix = f"{WITHIN}:\n{format_sections(sections)}"
+        else:
+            continue
+        yield Finding(WARNING, "refusals", text, fix, "refused_calls", hosts.names[0], sections=sections)
 
 
-def _limit_advice(found: Deployment, hosts: Hosts, tasks: Sequence[str]) -> tuple[str, Sections]:
-    """Return the text that continues RETRY, and any sections for ``doctor --write``.
+def tasks_with_host_cure(found: Deployment) -> set[str]:
+    """Return the task names that call a host for which ``check_refusals`` proposes a section."""
+    groups = _group_hosts(node.swallowed for node in found.unstarved.values())
+    reports = (report for hosts in groups if _limit_advice(found, hosts)[1] for report in hosts.reports)
+    return {task for report in reports for task in (*report.tasks, *report.runs)}
 
-    The sections divide the rate or the concurrency that the service has accepted among the ``tasks``.
-    """
+
+def _limit_advice(found: Deployment, hosts: Hosts) -> tuple[str, Sections]:
+    """Return the text that continues RETRY, and any section for ``doctor --write``, with what the service accepted."""
     if hosts.are_customers:
-        return ". Most runs call other hosts, so do not limit the whole task", {}
-    share = HEADROOM / len(tasks)
-    within = ", or stay within what the service has accepted"
+        return ". Most runs call other hosts, so do not limit the whole task. [host *] limits each host by itself", {}
+    header = f"host {hosts.names[0].removesuffix(':443')}"
     per_minute = sum(report.per_minute for report in hosts.reports)
     if per_minute >= 1:  # this needs no store, because workers can divide a rate among them
-        rate = {"rate_limit": f"{max(1, int(share * per_minute))}/m", "rate_scope": "cluster"}
-        rates = {section_for("limit", task): rate for task in tasks}
-        return f"{within}:\n{format_sections(rates)}", rates
+        rate = {header: {"rate_limit": f"{max(1, int(HEADROOM * per_minute))}/m", "rate_scope": "cluster"}}
+        return f", or {WITHIN}:\n{format_sections(rate)}", rate
     at_once = sum(report.at_once for report in hosts.reports)
     if not at_once:
         return ". No limit would help: the service also refuses with few calls at once", {}
     has_refused_only_once = all(report.bursts is not None and report.bursts < MIN_BURSTS for report in hosts.reports)
     if has_refused_only_once:
         return f". {ONE_BURST}", {}
-    limits = {section_for("limit", task): max_running(int(share * at_once)) for task in tasks}
-    text = _with_store(found, format_sections(limits))
+    limits: Sections = {header: max_running(int(HEADROOM * at_once))}
+    if not all(node.has_limit_store for node in found.vitals.values()):
+        limits = {header: {"max_running": max(1, int(HEADROOM * at_once / len(hosts.reports)))}}
     if all(report.is_occasional for report in hosts.reports):  # a limit might only slow down all other customers
-        return f". {OCCASIONAL}:\n{text}", {}
-    return f"{within}:\n{text}", limits
+        return f". {OCCASIONAL}:\n{format_sections(limits)}", {}
+    return f", or {WITHIN}:\n{format_sections(limits)}", limits

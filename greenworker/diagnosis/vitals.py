@@ -104,7 +104,7 @@ class Refusals:
 
     refusal: str = ""  # the latest, such as "HTTP 503"
     is_one_of_many: bool = False
-    # If it is down: the calls that it has refused in a row, their tasks, and the key of each task's limits
+    # The calls that it has refused (in a row, if it is down), their tasks, and the key of each task's limits
     calls: int = 0
     tasks: Sequence[str] = ()
     keys: Mapping[str, str | None] = field(default_factory=dict)

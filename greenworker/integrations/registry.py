@@ -66,6 +66,10 @@ class Registry:
             self.is_observing = True
             self._install_when_imported(Kind.OBSERVER)
 
+    def limit_calls(self) -> None:
+        """Install the hooks for ``[host PATTERN]``. They wrap those of ``observe_calls``, so call that first."""
+        self._install_when_imported(Kind.LIMITER)
+
     def time_queries(self) -> None:
         """Install the hooks of each database library once it is imported. Idempotent."""
         if not self._is_timing:

@@ -11,7 +11,9 @@ Any header or argument can have "host of" before it, as in: max_running = 4 per 
 
 from __future__ import annotations
 
+import functools
 import inspect
+import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
@@ -26,6 +28,8 @@ from greenworker.base.spelling import close_matches
 from greenworker.errors import EncodeError
 from greenworker.limits.hosts import host_of
 from greenworker.protocol.serialization import AdvisingEncoder, needs_conversion
+
+logger = logging.getLogger(__name__)
 
 MAX_RUNNING_FORMS = '"5", "2 per header tenant", "2 per argument customer" or "4 per host of argument url"'
 UNIQUE_FORMS = '"by args for 1h" or "by argument order for 10m"'
@@ -107,6 +111,12 @@ class LimitKey:
         """
         if url is None:
             return None
+        if isinstance(url, list | tuple):
+            hosts = set(map(host_of, url))
+            if len(hosts) == 1 and None not in hosts:
+                return hosts.pop()
+            if url:
+                _warn_of_several_hosts(self.notation)
         try:
             return host_of(url) or f"no-host-{self.digest('', url)}"
         except EncodeError:  # a pickled object, which counts as a call without the key
@@ -220,6 +230,15 @@ def check_scope(where: str, scope: str) -> None:
     """Raise ValueError for anything but "worker" or "cluster"."""
     if scope not in SCOPES:
         raise ValueError(f'{where}: expected "worker" or "cluster", got {scope!r}')
+
+
+@functools.cache
+def _warn_of_several_hosts(notation: str) -> None:
+    logger.warning(
+        "The key '%s' expected a URL, or a list of URLs of one host, and got another list. Only calls with the very "
+        "same list share its limit. To limit the requests that a task makes, use a section [host PATTERN]",
+        notation,
+    )
 
 
 def _field(value: Any, path: str) -> Any:

@@ -169,6 +169,7 @@ class Statistics(Middleware):
         self.is_prefetch_full = False  # tasks may be waiting on the broker for a limit: see Scheduler.capacity
         self.hub_thread = threading.get_native_id() if is_green else None
         self.baseline = slots  # the tasks at once that are known to be safe; set by the worker
+        self.host_waits: Callable[[], dict[str, dict[str, Any]]] = dict  # see HostWaits; set by the worker
         self._running = 0
         self._max_running = math.ceil(slots * NAME_SHARE)
         self._now = clock.monotonic
@@ -193,10 +194,12 @@ class Statistics(Middleware):
         return limits
 
     def services(self) -> dict[str, dict[str, Any]]:
-        """Return what has been observed of the busiest hosts that tasks call."""
+        """Return what has been observed of the busiest hosts that tasks call, and the waits for their limits."""
+        waits = self.host_waits()
         with self.lock:
             self.apply_observations()
-            return self.policy.services(self._now())
+            rows = self.policy.services(self._now(), also=waits)
+        return {host: row | waits.get(host, {"waiting": 0, "wait_seconds": None}) for host, row in rows.items()}
 
     # --- during a run -----------------------------------------------------------------------------------------------
 

@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping
 from collections.abc import Set as AbstractSet
 
 from greenworker.base.records import record
 from greenworker.settings import table, urls
 from greenworker.settings.model import Settings
-from greenworker.settings.named import MAX_NAME_BYTES, LimitSettings, PeriodicSettings, QueueSettings
+from greenworker.settings.named import (
+    MAX_NAME_BYTES,
+    HostSettings,
+    LimitSettings,
+    PeriodicSettings,
+    QueueSettings,
+    split_host,
+)
 from greenworker.settings.sources import RawValue, SettingsProblem
 
 Name = tuple[str, str]
 
 _TLS_FILES = ("tls_ca", "tls_cert", "tls_key")
+_HOST_PATTERN = re.compile(r"[\w.*?-]+|\[[0-9a-fA-F:.]+\]")
 MAX_QUEUE_NAME_BYTES = 250  # AMQP allows 255, and ".dead" must fit
 _ARGUMENTS_WITH_A_SETTING = {"x-queue-type": "type", "x-max-priority": "max_priority"}
 
@@ -58,6 +67,8 @@ def _violations(settings: Settings) -> Iterator[Violation]:
     for pattern, limits in settings.limits.items():
         yield from _pattern(table.LIMIT, pattern)
         yield from _limits(f"{table.LIMIT.name} {pattern}", limits)
+    for pattern, limits_of_host in settings.hosts.items():
+        yield from _host(f"{table.HOST.name} {pattern}", pattern, limits_of_host)
     for pattern in settings.tasks:
         yield from _pattern(table.TASK_PATTERN, pattern)
     for name, periodic in settings.periodic.items():
@@ -194,6 +205,16 @@ def _limits(section: str, limits: LimitSettings) -> Iterator[Violation]:
         if getattr(limits, key) and not any(getattr(limits, other) for other in others):
             text = f"[{section}] {key} has no effect by itself; expected {' or '.join(others)} in this section too"
             yield Violation(tuple((section, name) for name in (key, *others)), text)
+
+
+def _host(section: str, pattern: str, limits: HostSettings) -> Iterator[Violation]:
+    names = tuple((section, key) for key in table.HOST.keys)
+    name, port = split_host(pattern)
+    if not _HOST_PATTERN.fullmatch(name) or not 0 < int(port or 1) < 65_536:
+        expected = "one host name or pattern, perhaps with a port, such as api.example.org or *.example.org:8443"
+        yield Violation(names, f"[{section}] expected {expected}; leave out any scheme and path")
+    if limits.max_running is None and limits.rate_limit is None:
+        yield Violation(names, f"[{section}] limits nothing; expected max_running or rate_limit in this section")
 
 
 def _periodic(name: str, periodic: PeriodicSettings) -> Iterator[Violation]:

@@ -25,7 +25,7 @@ SERVICE_DIRECTORY = Path("/etc/greenworker")  # has the files of the systemd ser
 
 _SECTION = re.compile(r"\[\s*([^\[\]\s][^\[\]]{0,300}?)\s*\]")
 # A task name may contain brackets, but "] #" is a comment in the wrong place.
-_TASK_SECTION = re.compile(r"\[\s*((?:task|limit|route|beat)\s(?!.*\]\s+[#;]).{1,300}?)\s*\]")
+_TASK_SECTION = re.compile(r"\[\s*((?:task|limit|route|beat|host)\s(?!.*\]\s+[#;]).{1,300}?)\s*\]")
 _KEY = re.compile(r"[A-Za-z0-9_.\-]{1,80}")
 _COLON = re.compile(r"([A-Za-z0-9_.\-]{1,80})\s*:(?:\s|$)")
 COMMENT = re.compile(r"\s[#;]")  # looks like the start of an inline comment in a value

@@ -238,6 +238,7 @@ def _settings(effective: Mapping[tuple[str, str], RawValue]) -> Settings:
         queues=_named(table.QUEUE, values),
         routes=_named(table.ROUTE, values),
         limits=_named(table.LIMIT, values),
+        hosts=_named(table.HOST, values),
         tasks=_named(table.TASK_PATTERN, values),
         periodic=_named(table.PERIODIC, values),
         origins=MappingProxyType({name: value.origin for name, value in effective.items()}),

@@ -32,6 +32,7 @@ from greenworker.settings.named import (
     GREEN,
     ISOLATIONS,
     KEEP_FAILED,
+    HostSettings,
     LimitSettings,
     PeriodicSettings,
     QueueSettings,
@@ -556,6 +557,7 @@ class Settings:
     queues: Mapping[str, QueueSettings] = field(default_factory=_empty_mapping)
     routes: Mapping[str, RouteSettings] = field(default_factory=_empty_mapping)
     limits: Mapping[str, LimitSettings] = field(default_factory=_empty_mapping)
+    hosts: Mapping[str, HostSettings] = field(default_factory=_empty_mapping, kw_only=True)
     tasks: Mapping[str, TaskPatternSettings] = field(default_factory=_empty_mapping, kw_only=True)
     periodic: Mapping[str, PeriodicSettings] = field(default_factory=_empty_mapping)
     workers: Mapping[str, Any] = field(default_factory=_empty_mapping, kw_only=True)  # see named_workers

@@ -331,6 +331,43 @@ class LimitSettings:
 
 
 @dataclass(frozen=True, slots=True)
+class HostSettings:
+    """Limits for the HTTP and SMTP calls that tasks make to the hosts that match PATTERN, which may end in a port.
+
+    [host PATTERN] sections can only be set in INI files. If several patterns match, one wins, as for routes. A call
+    waits until the limits allow it. See docs/how-to/host-limits.md.
+    """
+
+    shared: bool = setting(
+        False,
+        Boolean(),
+        "Whether all hosts that match the pattern count against the same limits. With no, each host name is limited "
+        "separately.",
+    )
+    max_running: int | None = optional(
+        Integer(0, 999_999), "Maximum number of calls at once. 0 means no limit.", default_note="no limit"
+    )
+    running_scope: str = setting("worker", _SCOPE, "Whether max_running applies per worker or across all workers.")
+    rate_limit: str | None = optional(
+        Text("RATE", "a rate such as 100/s, 10/m or 1/h", r"\d{1,9}(\.\d{1,9})?/[smh]"),
+        "Maximum number of calls that start per second, minute or hour. 0/s means no limit.",
+        default_note="no limit",
+    )
+    burst: int = setting(
+        1,
+        Integer(1, 1_000_000),
+        "How many calls may start at once under rate_limit, after a time in which none has started.",
+    )
+    rate_scope: str = setting("worker", _SCOPE, "Whether rate_limit applies per worker or across all workers.")
+
+
+def split_host(host: str) -> tuple[str, str]:
+    """Return the name and the port of a host or a pattern, such as ``[::1]:8080``. The port may be empty."""
+    name, _, port = host.rpartition(":")
+    return (name, port) if name and port.isdecimal() else (host, "")
+
+
+@dataclass(frozen=True, slots=True)
 class PeriodicSettings:
     """A periodic task that beat sends. [beat NAME] sections can only be set in INI files."""
 

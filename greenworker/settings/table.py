@@ -26,6 +26,7 @@ from greenworker.settings.model import (
     TaskSettings,
 )
 from greenworker.settings.named import (
+    HostSettings,
     LimitSettings,
     PeriodicSettings,
     QueueSettings,
@@ -162,10 +163,11 @@ SECTIONS = (
 QUEUE = Section("queue", QueueSettings, "NAME", "queues", "celery")
 ROUTE = Section("route", RouteSettings, "PATTERN", "routes", "shop.*")
 LIMIT = Section("limit", LimitSettings, "PATTERN", "limits", "shop.*")
+HOST = Section("host", HostSettings, "PATTERN", "hosts", "api.example.org")
 PERIODIC = Section("beat", PeriodicSettings, "NAME", "periodic", "nightly")
 TASK_PATTERN = Section("task", TaskPatternSettings, "PATTERN", "tasks", "reports.*")
 NAMED_WORKER = Section("worker", NamedWorkerSettings, "NAME", "workers", "export")
-NAMED_SECTIONS = (NAMED_WORKER, QUEUE, ROUTE, LIMIT, TASK_PATTERN, PERIODIC)
+NAMED_SECTIONS = (NAMED_WORKER, QUEUE, ROUTE, LIMIT, HOST, TASK_PATTERN, PERIODIC)
 
 
 def _rows(section: Section) -> Iterator[SettingRow]:

@@ -35,7 +35,7 @@ from greenworker.errors import StopTask
 from greenworker.execution.coroutines import MainThreadRunner
 from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.middleware import MiddlewareStack
+from greenworker.execution.middleware import Middleware, MiddlewareStack
 from greenworker.execution.outcome import Requeued, Succeeded
 from greenworker.execution.request import START, SUBMIT, Request
 from greenworker.green import native
@@ -105,14 +105,14 @@ def _run_child(serve: Callable[..., None], worker: WorkController, *arguments: i
     serve(worker, *arguments)
 
 
-def serve_child(worker: WorkController, index: int, jobs: int, reports: int) -> None:
+def serve_child(worker: WorkController, index: int, jobs: int, reports: int, *calls: int) -> None:
     """Run the jobs that arrive on the descriptor ``jobs``, until the worker closes it."""
     job_socket = socket.socket(fileno=jobs)
     job_socket.settimeout(None)
     inherited_sockets = own_sockets()
-    child = ChildWorker(worker, index, reports)
+    child = ChildWorker(worker, index, reports, *calls)
     # A process that a task forks must not keep the sockets open, or the worker would not notice a crash.
-    os.register_at_fork(after_in_child=partial(_detach, [jobs, reports]))
+    os.register_at_fork(after_in_child=partial(_detach, [jobs, reports, *calls]))
     receiver = Receiver(job_socket.recv)
     with suppress(EOFError, BrokenPipeError):
         child.send(ReportKind.READY, is_listening(own_sockets() - inherited_sockets))
@@ -134,8 +134,11 @@ def _detach(descriptors: list[int]) -> None:
 class ChildWorker:
     """The services of a child process."""
 
-    def __init__(self, worker: WorkController, index: int, reports: int) -> None:
-        """Create the services, and send ``worker_process_init``. See ChildPool for ``index``."""
+    def __init__(self, worker: WorkController, index: int, reports: int, calls: int | None = None) -> None:
+        """Create the services, and send ``worker_process_init``.
+
+        See ChildPool for ``index``. The descriptor ``calls`` leads to the limits of ``[host PATTERN]``, if any.
+        """
         app, engine, hostname, backend = worker.app, worker.engine, worker.hostname, worker.backend
         settings, clock = app.settings, worker.clock
         self._app = app
@@ -166,7 +169,7 @@ class ChildWorker:
         self._handoff.start_child(worker.process_index(index))
         worker_process_init.send(hostname)
 
-        self._install_hooks()
+        own_middleware = self._install_hooks(calls)
         self._isolation = worker.isolation
         self._withheld: list[str] = []  # what green runs would lack
         if self._isolation.can_examine:
@@ -179,7 +182,7 @@ class ChildWorker:
             start_context.capture(alone=True)
         self._middleware = MiddlewareStack()
         runner = HookRunner(timer, self.coroutines, limits=True)
-        self._middleware.use(ordered_middleware(worker, start_context, runner, releases))
+        self._middleware.use(ordered_middleware(worker, start_context, runner, releases, own_middleware))
         unused: Any = None  # only ``perform`` needs these, and the worker calls that
         self._executor = engine.executor(
             **dict.fromkeys(("settler", "revocations", "on_overdue", "on_stuck"), unused),
@@ -195,7 +198,8 @@ class ChildWorker:
         timer.call_later(STACK_INTERVAL, partial(self._report_stack, _thread.get_ident()))
         timer.start()
 
-    def _install_hooks(self) -> None:
+    def _install_hooks(self, calls: int | None) -> list[Middleware]:
+        """Return the middleware that the hooks need."""
         settings = self._app.settings.worker
         if uses_django():
             registry.install("django_cache")
@@ -203,6 +207,11 @@ class ChildWorker:
             registry.observe_calls()
         if settings.time_breakdown:
             registry.time_queries()
+        if calls is None:
+            return []
+        from greenworker.worker.host_limits import limit_child  # the worker has imported it before the fork
+
+        return [limit_child(self._app.settings, calls)]
 
     def _wait_for_full_databases(self, worker: WorkController) -> None:
         """Let refused tasks wait, if the worker's green tasks may have taken the connections."""

@@ -75,6 +75,7 @@ if TYPE_CHECKING:
     from greenworker.broker.publisher import Publisher
     from greenworker.worker.controller import WorkController
     from greenworker.worker.history_writer import HistoryWriter
+    from greenworker.worker.host_limits import HostLimits
 
 logger = logging.getLogger(__name__)
 
@@ -100,6 +101,7 @@ class Execution:
             worker.backend, worker.timer, worker.settings.guardian.block_after, self._releases.for_coroutines
         )
         self.hub_calls = HubCalls(worker.backend)
+        self.host_limits = self._make_host_limits()
         self.replacer = Replacer(app.publisher)
         self.results = worker.engine.results(app)
         self.broadcasts = open_broadcasts(worker.settings)
@@ -143,6 +145,8 @@ class Execution:
             on_deaths=self._refresh_prefetch,
         )
         self._statistics = make_statistics(worker, self._is_limited, self.limits.scheduler_lock)
+        if self.host_limits is not None:
+            self._statistics.host_waits = self.host_limits.arbiter.waits.report
         self.database_gate = self._make_database_gate()
         self.children = worker.isolation.make_gate(
             engine=worker.engine,
@@ -150,6 +154,7 @@ class Execution:
             statistics=self._statistics,
             timer=worker.timer,
             send_event=self.events.send,
+            connect_child=None if self.host_limits is None else self.host_limits.arbiter.connect_child,
         )
         runner = HookRunner(worker.timer, self.coroutines, limits=worker.capabilities.limits)
         self._middleware.use(
@@ -266,6 +271,8 @@ class Execution:
         if self.fair is not None:
             yield self.fair
         yield from self.limits.limiters
+        if self.host_limits is not None:
+            yield self.host_limits.middleware
         if self.children is not None:
             yield self.children
             yield self.children.examinations
@@ -291,6 +298,13 @@ class Execution:
         is_as_in_celery = worker.baseline.is_prefork_sized or worker.baseline.is_threaded
         takes_turns = not (is_as_in_celery and has_fixed_concurrency(worker.settings))
         return DatabaseGate(self._statistics, worker.clock, self._wake_scheduler, takes_turns=takes_turns)
+
+    def _make_host_limits(self) -> HostLimits | None:
+        if not self._worker.settings.hosts:
+            return None
+        from greenworker.worker.host_limits import HostLimits  # most workers have none
+
+        return HostLimits(self._worker, self.hub_calls)
 
     def _make_history_writer(self) -> HistoryWriter | None:
         if not has_history(self._worker.settings):
@@ -424,12 +438,12 @@ def ordered_middleware(
     context: StartContext,
     runner: HookRunner,
     releases: Releases,
-    worker_only: Iterable[Middleware] = (),
+    own: Iterable[Middleware] = (),
 ) -> Iterator[Middleware]:
-    """Yield all middleware of a worker or, without ``worker_only``, of a child process, outermost first."""
+    """Yield all middleware of a worker or a child process, outermost first. ``own`` is what only that one has."""
     yield context  # all other middleware may call the project's code
     yield KeysInLog(worker.app)  # before anything logs
-    yield from worker_only
+    yield from own
     for each in project_middleware(worker.app):  # around the signals, which Celery's tracer sends itself
         yield ProjectMiddleware(each, runner)
     yield Signals(worker.clock, lambda: worker.consumer)  # around the hooks, as in Celery

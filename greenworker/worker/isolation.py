@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import cached_property
+from socket import socket
 from typing import TYPE_CHECKING, Any
 
 from greenworker.app.app import App
@@ -100,6 +101,7 @@ class Isolation:
         statistics: Statistics,
         timer: Timer,
         send_event: Callable[[str, Mapping[str, Any]], object],
+        connect_child: Callable[[], socket] | None = None,
     ) -> ChildGate | None:
         """Create the gate, or return None if all tasks are green."""
         self._statistics = statistics
@@ -117,7 +119,7 @@ class Isolation:
 
         self._warn_of_split_refreshes()
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
-        services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event)
+        services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event, connect_child)
         self._gate = ChildGate(
             names=self.modes,
             pool=ChildPool(services, self.own_index if self.modes.has_green_tasks else None, self._is_kept),

@@ -118,6 +118,15 @@ class TaskControlsStep(StartStopStep[Execution]):
         super().start(parent)
 
 
+class HostLimitsStep(StartStopStep[Execution]):
+    """Makes calls wait for their turn, with ``[host PATTERN]``."""
+
+    name = "host_limits"
+
+    def create(self, parent: Execution) -> object:
+        return parent.host_limits
+
+
 class CoroutinesStep(Step[Execution]):
     """The asyncio loop, which starts on demand. Its coroutines may still send tasks and read results."""
 
@@ -132,7 +141,7 @@ class ChildrenStep(StartStopStep[Execution]):
     """The child processes. The tasks of those that it kills are settled."""
 
     name = "children"
-    requires = (ReplacerStep, CostsStep)
+    requires = (ReplacerStep, CostsStep, HostLimitsStep)
 
     def create(self, parent: Execution) -> object:
         return parent.children
@@ -149,6 +158,7 @@ SERVICE_STEPS = (
     LimitsStep,
     ReplacerStep,
     TaskControlsStep,
+    HostLimitsStep,
     CoroutinesStep,
     ChildrenStep,
 )

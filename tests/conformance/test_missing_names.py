@@ -27,6 +27,8 @@ FULL = {
     "celery_fast_path-_signal_internal_error",
 }
 NEEDS_OTHER_SERVER = {"kombu_sqs"}
+# What an integration needs in order to be installed
+SECTIONS = {Kind.REUSE: {"worker": {"reuse_connections": "yes"}}, Kind.LIMITER: {"host *": {"max_running": "4"}}}
 
 
 def expected_names(names):
@@ -80,8 +82,7 @@ def test_hidden_name(row, name, is_optional, *, installed, tmp_path, redis_url, 
     environ |= {"HIDDEN_IN": row.name, "HIDDEN_NAME": name}
     files = {"proj.py": load_program("catalog/everyday"), "sitecustomize.py": load_program("catalog/hide_name")}
     ini = {"task proj.in_worker": {"isolation": "green"}}
-    if row.kind is Kind.REUSE:
-        ini["worker"] = {"reuse_connections": "yes"}
+    ini |= SECTIONS.get(row.kind, {})
     worker = Worker(tmp_path, app="proj", files=files, ini=ini, environ=environ, arguments=arguments)
 
     if row.kind is Kind.REQUIRED and not is_optional:

@@ -170,7 +170,8 @@ class InspectMethods:
         The reply has the 20 busiest hosts, and the ten that have failed most often in a row. For each, it has the
         ``tasks`` that call it, the calls ``running`` now, the ``seconds`` of a recent call, ``calls_per_minute``,
         ``refusals_per_minute``, all ``refusals`` so far, the ``failures`` of any kind with the ``last_failure``, and
-        the ``limit`` on its tasks at once with its ``reason``. Celery nodes do not support this command.
+        the ``limit`` on its tasks at once with its ``reason``. Under ``[host PATTERN]``, it has the calls that are
+        ``waiting``, and the ``wait_seconds`` of a recent one. Celery nodes do not support this command.
         """
         return self.ask("services")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import time
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict
 from typing import Any, NamedTuple
@@ -35,12 +35,14 @@ SUMMARY = "Show which tasks take the most time, and where it goes."
 EXIT_NO_WORKERS = 1
 EXIT_NO_DEPLOY = 1
 MAX_LISTED_DEPLOYS = 10
+MAX_LISTED_HOSTS = 3
+NOTABLE_WAIT = 0.05  # seconds for a host's limits
 NOTABLE = 0.05  # the share of a run from which a part is compared
 REFRESH_INTERVAL = 1.0  # seconds, besides the timeout for which it waits for the nodes
 BAR_WIDTH = 20
 MIN_WIDTH_FOR_SHARES = 175  # columns of the terminal, of which the figures take about 150
 MIN_WIDTH_FOR_QUERIES = 110
-OTHER_LINES = 7  # on the screen, besides the rows
+OTHER_LINES = 8  # on the screen, besides the rows
 # Each part has its own character too, so that the bar can be read without colours.
 STYLES = {
     "cpu": ("#", "red"),
@@ -77,19 +79,20 @@ examples:
 
 
 class Usage(NamedTuple):
-    """What the ``nodes`` report. ``rates`` has each task's runs a second."""
+    """What the ``nodes`` report. ``rates`` has each task's runs a second. See HostWaits for ``host_waits``."""
 
     nodes: Sequence[str]
     tasks: Sequence[CostSummary]
     rates: Mapping[str, float]
     in_children: Collection[str]
+    host_waits: Mapping[str, Mapping[str, float]] = {}
 
     def as_json(self) -> dict[str, Any]:
         tasks = [
             {**asdict(task), "rate": self.rates[task.name], "in_children": task.name in self.in_children}
             for task in self.tasks
         ]
-        return {"nodes": self.nodes, "tasks": tasks}
+        return {"nodes": self.nodes, "tasks": tasks, "host_waits": self.host_waits}
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -213,7 +216,28 @@ def _ask(control: Control, namespace: argparse.Namespace) -> Usage:
         for name, costs in reply["tasks"].items():
             rates[name] += costs["runs"] / reply["seconds"]  # each node's figures cover a different time
     in_children = {name for reply in replies.values() for name in reply.get("in_children", ())}  # 0.8.0 does not say
-    return Usage(sorted(replies), summarize_costs(reply["tasks"] for reply in replies.values()), rates, in_children)
+    tasks = summarize_costs(reply["tasks"] for reply in replies.values())
+    return Usage(sorted(replies), tasks, rates, in_children, _host_waits(replies.values()))
+
+
+def _host_waits(replies: Iterable[Mapping[str, Any]]) -> dict[str, dict[str, float]]:
+    """Return the calls that wait on all nodes, and the wait on the worst one, starting with the longest."""
+    hosts: dict[str, dict[str, float]] = defaultdict(lambda: {"waiting": 0, "wait_seconds": 0.0})
+    for reply in replies:
+        for host, waits in reply.get("host_waits", {}).items():  # 0.11.0 has none
+            hosts[host]["waiting"] += waits["waiting"]
+            hosts[host]["wait_seconds"] = max(hosts[host]["wait_seconds"], waits["wait_seconds"])
+    return dict(sorted(hosts.items(), key=lambda pair: -pair[1]["wait_seconds"]))
+
+
+def _describe_host_waits(usage: Usage) -> list[Text]:
+    hosts = [
+        f"{host} ({waits['waiting']:,} waiting, lately for {format_seconds(waits['wait_seconds'])})"
+        for host, waits in usage.host_waits.items()
+        if waits["waiting"] or waits["wait_seconds"] >= NOTABLE_WAIT
+    ]
+    text = escape_control_chars(", ".join(hosts[:MAX_LISTED_HOSTS]))
+    return [Text(f"Calls wait for the limits of: {text}", no_wrap=True)] if hosts else []
 
 
 def _screen(usage: Usage, is_total: bool, width: int, rows: int | None = None) -> Group:
@@ -221,14 +245,14 @@ def _screen(usage: Usage, is_total: bool, width: int, rows: int | None = None) -
     when = "since their start" if is_total else "in about the last minute"
     title = f"{format_time(time.time())}  {runs:,} run(s) on {len(usage.nodes)} node(s) {when}"
     if not usage.tasks:
-        return Group(title)
+        return Group(title, *_describe_host_waits(usage))
     tasks = usage.tasks[:rows]
     legend = Text("  ").join(Text(f"{mark} {LABELS[part]}", style) for part, (mark, style) in STYLES.items())
     if width >= MIN_WIDTH_FOR_QUERIES:
         legend += Text("  ? unknown")
     in_children = escape_control_chars(listing(task.name for task in tasks if task.name in usage.in_children))
     notes = [Text(f"In child processes: {in_children}", no_wrap=True)] if in_children else []
-    return Group(title, _table(tasks, usage.rates, width), "", legend, *notes)
+    return Group(title, _table(tasks, usage.rates, width), "", legend, *notes, *_describe_host_waits(usage))
 
 
 def _table(tasks: Sequence[CostSummary], rates: Mapping[str, float], width: int) -> Table:

@@ -23,7 +23,7 @@ from greenworker.integrations.calls.observer import (
 _calls: WeakValueDictionary[int, OpenCall] = WeakValueDictionary()
 
 
-def _session_host(session: Any, method: str, str_or_url: Any, **options: Any) -> str:
+def session_host(session: Any, method: str, str_or_url: Any, **options: Any) -> str:
     parts = urlsplit(str(str_or_url))
     if not parts.hostname:
         parts = urlsplit(str(session._base_url))
@@ -42,7 +42,7 @@ def _session_account(session: Any, *args: Any, headers: Any = None, auth: Any = 
 
 async def _session_request(original: Method, /, *args: Any, **kwargs: Any) -> Any:
     """aiohttp's public hooks would have to be added to each session, and the project may have made one at import."""
-    call = begin_call(_session_host, *args, **kwargs)
+    call = begin_call(session_host, *args, **kwargs)
     if call is not None:
         call.account = _session_account(*args, **kwargs) or 0
     return await await_response(call, original(*args, **kwargs), _follow_body)

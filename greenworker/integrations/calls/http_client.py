@@ -27,7 +27,7 @@ READING_MODULES = frozenset({"http.client", "urllib3.response"})
 READ_ERRORS = frozenset({"ProtocolError", "ReadTimeoutError", "SSLError", "IncompleteRead", "ValueError"})
 
 
-def _connection_host(connection: Any, method: str = "", url: str = "", *args: Any, **kwargs: Any) -> str:
+def connection_host(connection: Any, method: str = "", url: str = "", *args: Any, **kwargs: Any) -> str:
     if url and url.startswith(("http://", "https://")):  # only a proxy is sent a whole URL
         parts = urlsplit(url)
         return host_name(parts.hostname or "", parts.port, parts.scheme)
@@ -44,7 +44,7 @@ def _take_call(connection: Any) -> OpenCall | None:
 def _putrequest(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
     result = original(connection, *args, **kwargs)
     report_end(_take_call(connection))  # its response was never read
-    if (call := begin_call(_connection_host, connection, *args, **kwargs)) is not None:
+    if (call := begin_call(connection_host, connection, *args, **kwargs)) is not None:
         setattr(connection, OPEN_CALL, call)
     return result
 
@@ -77,7 +77,7 @@ def _connect(original: Method, connection: Any, /, *args: Any, **kwargs: Any) ->
     try:
         return original(connection, *args, **kwargs)
     except BaseException as exc:
-        report_end(_take_call(connection) or begin_call(_connection_host, connection), exc)
+        report_end(_take_call(connection) or begin_call(connection_host, connection), exc)
         raise
     finally:
         _report_connecting(is_finished=True)
@@ -93,7 +93,7 @@ def _report_connecting(*, is_finished: bool) -> None:
 
 @guarded
 def _time_call(connection: Any) -> CallTiming:
-    return CallTiming(_connection_host(connection))
+    return CallTiming(connection_host(connection))
 
 
 def _getresponse(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:

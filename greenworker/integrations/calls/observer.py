@@ -32,6 +32,7 @@ from greenworker.base.observations import (
 )
 from greenworker.base.retry_after import parse_retry_after
 from greenworker.base.stopwatch import current_stopwatch
+from greenworker.limits.hosts import ascii_name
 
 logger = logging.getLogger("greenworker.execution.observer")  # the released name
 
@@ -221,7 +222,7 @@ def objects_passed(error: BaseException, modules: frozenset[str]) -> Iterator[An
 
 
 def host_name(name: str, port: int | None, scheme: str = "") -> str:
-    name = name.lower().strip("[]")[:MAX_HOST_CHARS].encode("ascii", "backslashreplace").decode()
+    name = ascii_name(name.strip("[]")[:MAX_HOST_CHARS])
     if ":" in name:
         name = f"[{name}]"
     default_port = 443 if scheme in {"https", "wss"} else 80

@@ -28,12 +28,16 @@ from greenworker.integrations.calls.observer import (
 MAIL_SERVER = "_greenworker_server"  # an attribute of an SMTP connection
 
 
-@guarded
-def _note_server(smtp: Any, host: str = "localhost", port: int = 0, *args: Any, **kwargs: Any) -> None:
+def mail_server(smtp: Any, host: str = "localhost", port: int = 0, *args: Any, **kwargs: Any) -> str:
     if not port and host.count(":") == 1:
         host, _, given = host.partition(":")
         port = int(given)
-    setattr(smtp, MAIL_SERVER, host_name(host, port or smtp.default_port))
+    return host_name(host, port or smtp.default_port)
+
+
+@guarded
+def _note_server(smtp: Any, *args: Any, **kwargs: Any) -> None:
+    setattr(smtp, MAIL_SERVER, mail_server(smtp, *args, **kwargs))
 
 
 @guarded

@@ -11,14 +11,20 @@ import functools
 import os
 import sys
 import threading
+import time
+from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator
 from importlib import import_module
 from typing import Any, ClassVar, Self
+from weakref import WeakSet
 
 from greenworker.green.task_runs import reported_wait
+from greenworker.integrations.calls import limits as host_limits
 from greenworker.integrations.reuse.idle import (
     IDLE_TIMEOUT,
+    MAX_AGE,
     file_version,
+    has_read_request,
     idle_connections,
     is_connection_login,
     may_share,
@@ -34,25 +40,31 @@ class ConnectionLimit:
 
     def __init__(self, size: int) -> None:
         self._size = size
-        self._calls: list[threading.Event] = []  # in order of arrival; the first ``size`` may have a connection
+        self._admitted: set[threading.Event] = set()
+        self._waiting: OrderedDict[threading.Event, None] = OrderedDict()  # in order of arrival
+        self._lock = threading.RLock()  # a finalizer may close a response while it is held
 
     def acquire(self, admitted: threading.Event, timeout: float | None) -> bool:
         """Return whether the call was admitted in time. Release it in either case."""
-        self._calls.append(admitted)
-        self._admit()
+        with self._lock:
+            self._waiting[admitted] = None
+            self._admit()
         if admitted.is_set():
             return True
         with reported_wait():
             return admitted.wait(timeout)
 
     def release(self, admitted: threading.Event) -> None:
-        self._calls.remove(admitted)
-        self._admit()
+        with self._lock:
+            self._waiting.pop(admitted, None)
+            self._admitted.discard(admitted)
+            self._admit()
 
     def _admit(self) -> None:
-        for admitted in self._calls[: self._size]:
-            if not admitted.is_set():
-                admitted.set()
+        while self._waiting and len(self._admitted) < self._size:
+            admitted, _ = self._waiting.popitem(last=False)
+            self._admitted.add(admitted)
+            admitted.set()
 
 
 class ReleasingStream:
@@ -90,6 +102,7 @@ class SharingTransport:
         import_module(self.httpx.__name__.replace("httpx", "httpcore"))  # as httpx does, instead of in a task
         self._options = options
         self._outside_tasks: Any = None  # the transport for calls that cannot share, such as a check at startup
+        self._in_use: WeakSet[Any] = WeakSet()  # the transports of its open calls
         verify = options["verify"]
         if isinstance(verify, bool | str):
             paths = [verify] if isinstance(verify, str) else map(os.environ.get, TRUST_VARIABLES)
@@ -110,6 +123,9 @@ class SharingTransport:
         return self._pool
 
     def handle_request(self, request: Any) -> Any:
+        return host_limits.handle_request(SharingTransport._send, self, request)  # before it takes a connection
+
+    def _send(self, request: Any) -> Any:
         if self._has_own_pool() or is_connection_login(request.headers.get("Authorization", "")):
             return self.httpx.HTTPTransport.handle_request(self, request)  # which asks for the pool
         if not may_share():
@@ -123,14 +139,17 @@ class SharingTransport:
         try:
             self._wait_for_limit(request, admitted)
             transport = idle_connections.take(key) or self._new_transport()
+            self._in_use.add(transport)
             response = transport.handle_request(request)
         except BaseException:
-            self._release(key, transport, admitted, is_complete=False)
+            self._release(key, transport, admitted, is_clean=False, is_complete=False)
             raise
         if response.is_closed:  # a mock has answered
-            self._release(key, transport, admitted, is_complete=False)
+            self._release(key, transport, admitted, is_clean=False, is_complete=False)
         else:
-            release = functools.partial(self._release, key, transport, admitted)
+            has_body = request.headers.get("Content-Length", "0") != "0" or "Transfer-Encoding" in request.headers
+            is_clean = has_read_request(request.method, response.status_code, has_body=has_body)
+            release = functools.partial(self._release, key, transport, admitted, is_clean=is_clean)
             response.stream = self.stream_class(response.stream, release)
         return response
 
@@ -142,20 +161,28 @@ class SharingTransport:
 
     def _new_transport(self) -> Any:
         limits = self.httpx.Limits(max_connections=1, keepalive_expiry=IDLE_TIMEOUT)
-        return self.httpx.HTTPTransport(verify=self._context, limits=limits)
+        transport = self.httpx.HTTPTransport(verify=self._context, limits=limits)
+        transport.greenworker_retires_at = time.monotonic() + MAX_AGE
+        return transport
 
-    def _release(self, key: Hashable, transport: Any, admitted: Any, is_complete: bool) -> None:
+    def _release(self, key: Hashable, transport: Any, admitted: Any, is_complete: bool, *, is_clean: bool) -> None:
         if self._limit:
             self._limit.release(admitted)
-        if is_complete and may_share() and _is_between_calls(transport):
+        if transport is None:
+            return
+        self._in_use.discard(transport)
+        is_usable = is_clean and is_complete and time.monotonic() < transport.greenworker_retires_at
+        if is_usable and may_share() and _is_between_calls(transport):
             idle_connections.put(key, transport, type(transport).close)
-        elif transport is not None:
+        else:
             transport.close()
 
     def _has_own_pool(self) -> bool:
         return "_pool" in vars(self)
 
     def close(self) -> None:
+        for transport in list(self._in_use):
+            transport.close()
         if self._has_own_pool():
             self._pool.close()
         if self._outside_tasks is not None:

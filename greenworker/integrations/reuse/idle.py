@@ -3,6 +3,7 @@
 Rules:
 
 * A connection is here only between two calls, and whoever removes it from ``_entries`` has it alone.
+* It is offered only after an exchange that is known to be clean, and only for MAX_AGE, because its name may have moved.
 * No request is repeated. So a connection is offered only for IDLE_TIMEOUT, before servers begin to close it.
 * The containers need no lock, because each step is one operation in C. A time limit may raise between any two.
 """
@@ -28,6 +29,7 @@ from greenworker.green.backends import is_patched
 # Seconds. gunicorn closes an idle connection after 2, and uvicorn after 5. Some servers are tuned down to 1, and with
 # a full second here, one call in forty to such a server failed.
 IDLE_TIMEOUT = 0.75
+MAX_AGE = 30.0  # seconds
 SWEEP_INTERVAL = 0.25  # seconds
 MAX_IDLE = 500  # about what one core releases within IDLE_TIMEOUT
 FILES_PER_IDLE = 16  # of the limit on open files: a low one must be left to the running calls
@@ -111,6 +113,11 @@ def may_share() -> bool:
     if current_run() is None:
         return False
     return not is_patched() or threading.get_native_id() == os.getpid()
+
+
+def has_read_request(method: str, status: int, *, has_body: bool) -> bool:
+    """Return whether a server is likely to have read a request's body. Otherwise it takes that for a request."""
+    return not has_body or (200 <= status < 300 and method.upper() in {"POST", "PUT", "PATCH"})
 
 
 def is_connection_login(authorization: str | bytes) -> bool:

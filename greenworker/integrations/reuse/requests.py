@@ -7,7 +7,8 @@ a global Session then keeps it as it always does, and the pool of a closed Sessi
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+import time
+from collections.abc import Hashable, Mapping
 from typing import Any, ClassVar
 
 import requests
@@ -18,7 +19,9 @@ from greenworker.green.base import Backend
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.http_speedups import NativePolling
 from greenworker.integrations.reuse.idle import (
+    MAX_AGE,
     file_version,
+    has_read_request,
     idle_connections,
     is_connection_login,
     may_share,
@@ -26,6 +29,8 @@ from greenworker.integrations.reuse.idle import (
 )
 
 KEY = "greenworker_key"  # an attribute of the connections that may be shared
+OPENED_AT = "greenworker_opened_at"  # another, like the next
+REQUEST = "greenworker_request"  # the method of its last request, and whether that had a body; None if it was unusual
 DEFAULT_POOL_OPTIONS = {"maxsize": requests.adapters.DEFAULT_POOLSIZE, "block": False}
 # Guards against requests to internal hosts replace these, and must see each connection.
 DEFAULT_CONNECTORS = {
@@ -40,10 +45,15 @@ class HTTPConnectionPool(urllib3.HTTPConnectionPool):
     polling: ClassVar[NativePolling]
     _has_logged_in = False
 
-    def urlopen(self, method: str, url: str, body: Any = None, headers: Any = None, *args: Any, **kwargs: Any) -> Any:
-        if headers and is_connection_login(headers.get("Authorization") or ""):
+    def _make_request(self, conn: Any, method: str, *args: Any, **kwargs: Any) -> Any:
+        headers = {_text(name).lower(): _text(value) for name, value in (kwargs.get("headers") or {}).items()}
+        if is_connection_login(headers.get("authorization", "")):
             self._has_logged_in = True
-        return super().urlopen(method, url, body, headers, *args, **kwargs)
+        body = kwargs.get("body")
+        # urllib3 2 may read the whole response and release its connection before it returns.
+        is_framed = _is_well_framed(headers, body, is_chunked=bool(kwargs.get("chunked")))
+        setattr(conn, REQUEST, (method, body not in (None, b"", "")) if is_framed else None)
+        return super()._make_request(conn, method, *args, **kwargs)
 
     def _key(self) -> Hashable:
         """Return None if the next connection must be this pool's own."""
@@ -53,7 +63,8 @@ class HTTPConnectionPool(urllib3.HTTPConnectionPool):
             return None
         # requests before 2.32 has one pool for all values of ``verify``, and sets these for each call.
         authorities = [file_version(getattr(self, name, None)) for name in ("ca_certs", "ca_cert_dir")]
-        return self.scheme, self.host, self.port, getattr(self, "cert_reqs", None), *authorities, socket_functions()
+        lookup = socket_functions(), urllib3_sockets.allowed_gai_family()  # tasks replace that to use only IPv4
+        return self.scheme, self.host, self.port, getattr(self, "cert_reqs", None), *authorities, lookup
 
     def _new_conn(self) -> Any:
         key = self._key()
@@ -62,7 +73,7 @@ class HTTPConnectionPool(urllib3.HTTPConnectionPool):
                 return connection
             connection.close()
         connection = super()._new_conn()
-        setattr(connection, KEY, key)
+        vars(connection).update({KEY: key, OPENED_AT: time.monotonic()})
         return connection
 
     def _put_conn(self, conn: Any) -> None:
@@ -98,10 +109,30 @@ class PoolManager(urllib3.PoolManager):
         return pool
 
 
+def _text(value: object) -> str:
+    return value.decode("latin-1") if isinstance(value, bytes) else str(value)
+
+
+def _is_well_framed(headers: Mapping[str, str], body: Any, *, is_chunked: bool) -> bool:
+    """Return whether the server is sure to see where a request ends, and to expect another after it."""
+    if "close" in headers.get("connection", "").lower() or "upgrade" in headers or "expect" in headers:
+        return False
+    length = headers.get("content-length")
+    if is_chunked or "transfer-encoding" in headers:
+        return is_chunked and length is None
+    data = body.encode(errors="replace") if isinstance(body, str) else b"" if body is None else body
+    return isinstance(data, bytes) and length in (None, str(len(data)))  # a file may not have the length that was given
+
+
 def _is_between_calls(connection: Any) -> bool:
     """Return whether a connection is open, and has nothing more to deliver. urllib3 closes an interrupted one."""
     response = getattr(connection, "_HTTPConnection__response", None)
-    if connection.sock is None or response is None:
+    request = vars(connection).pop(REQUEST, None)
+    if connection.sock is None or response is None or request is None:
+        return False
+    method, has_body = request
+    is_too_old = time.monotonic() > getattr(connection, OPENED_AT) + MAX_AGE
+    if is_too_old or not has_read_request(method, response.status, has_body=has_body):
         return False
     if hasattr(connection.sock, "pending") and connection.sock.pending():  # decrypted bytes, which no poll sees
         return False

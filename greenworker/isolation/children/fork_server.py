@@ -35,6 +35,7 @@ from greenworker.green.base import Backend
 from greenworker.green.forking import fork_keeping_hub
 from greenworker.integrations.forking import finish_own_fork
 
+MAX_DESCRIPTORS = 3  # of a child
 NUMBER = struct.Struct("q")  # a request: the id of a child to reap, or the negated index of one to fork
 REPLY_TIMEOUT = 30.0  # seconds
 PR_SET_PDEATHSIG = 1  # from <linux/prctl.h>
@@ -120,7 +121,7 @@ def _serve_forks(worker: Any, backend: Backend, serve: Serve, close: Iterable[in
     _signal_on_parent_death(WORKER_DIED_SIGNAL)
     children: set[int] = set()
     while True:
-        request, descriptors, _, _ = socket.recv_fds(worker, NUMBER.size, 2)
+        request, descriptors, _, _ = socket.recv_fds(worker, NUMBER.size, MAX_DESCRIPTORS)
         if not request:
             break
         if (pid := NUMBER.unpack(request)[0]) <= 0:

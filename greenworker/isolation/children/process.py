@@ -17,7 +17,7 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from os import kill
 from pathlib import Path
@@ -63,6 +63,7 @@ class ChildServices:
     timer: Timer
     soft_limit_error: type[Exception]
     send_event: Callable[[str, Mapping[str, Any]], object]
+    connect_child: Callable[[], socket.socket] | None = None  # to the limits of [host PATTERN]
 
 
 class ChildProcess:
@@ -92,8 +93,11 @@ class ChildProcess:
         self._overhead: Overhead | None = None  # of its current job, if that is examined
         self._jobs, jobs = socket.socketpair()
         self._reports, reports = socket.socketpair()
-        with jobs, reports:
-            self.pid = services.server.fork(index, jobs.fileno(), reports.fileno())
+        with ExitStack() as stack:
+            theirs = [stack.enter_context(jobs), stack.enter_context(reports)]
+            if services.connect_child is not None:
+                theirs.append(stack.enter_context(services.connect_child()))
+            self.pid = services.server.fork(index, *(each.fileno() for each in theirs))
         self.forked_at = time.monotonic()
         self._receiver = Receiver(self._reports.recv)
         self._jobs.settimeout(JOB_TIMEOUT)

@@ -295,6 +295,13 @@ METRICS = (
         _services("running"),
     ),
     MetricRow(
+        "greenworker_service_calls_waiting",
+        "gauge",
+        "Calls to this host that wait for the limits of its section [host PATTERN].",
+        ("host",),
+        _services("waiting"),
+    ),
+    MetricRow(
         "greenworker_service_call_seconds",
         "gauge",
         "The mean time of a call to this host, over about a minute.",

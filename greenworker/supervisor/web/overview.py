@@ -489,6 +489,8 @@ def _service(host: str, rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
             key: sum(row[key] for row in rows)
             for key in ("running", "calls_per_minute", "refusals_per_minute", "refusals")
         },
+        "waiting": sum(row.get("waiting", 0) for row in rows),  # a worker of 0.11.0 has neither of these two
+        "wait_seconds": max(filter(None, (row.get("wait_seconds") for row in rows)), default=None),
         "failures": sum(row.get("failures", 0) for row in rows),  # a worker of 0.10.0 has none
         "last_failure": max(rows, key=lambda row: row.get("failures", 0)).get("last_failure", ""),
         "seconds": sum(seconds) / len(seconds) if seconds else None,

@@ -65,6 +65,26 @@ def test_calls_share_a_connection_and_nothing_else(scene: Scene, place: str, lib
     assert first["connection"] != scene.run(place, "at_import")
 
 
+@places
+@pytest.mark.parametrize(
+    ("library", "how"),
+    [(each, how) for each in LIBRARIES for how in ("unread", "close", "old")] + [("requests", "wrong length")],
+)
+def test_a_connection_is_not_offered_after_a_doubtful_call(scene: Scene, place: str, library: str, how: str) -> None:
+    before, after = scene.run(place, "after_doubtful_call", library, how)
+    assert before != after
+
+
+def test_a_wrapper_may_pass_the_headers_by_keyword(scene: Scene) -> None:
+    first, second = scene.run("green", "under_keyword_wrapper", "requests")
+    assert first == second
+
+
+def test_closing_a_client_closes_its_open_responses(scene: Scene, server: KeepAliveServer) -> None:
+    number = scene.run("green", "close_client_with_open_response", "httpx")
+    wait_until(lambda: number not in server.open_connections, 10.0)
+
+
 def test_idle_connections_take_turns_so_that_none_expires_between_bursts(scene: Scene) -> None:
     opened, reused = scene.run("green", "in_turn", "requests")
     assert sorted(reused) == sorted(opened)

@@ -1,6 +1,7 @@
 """A Celery project whose tasks call a function of this module with an HTTP library, green or in a child."""
 
 import importlib
+import io
 import os
 import resource
 import shutil
@@ -27,6 +28,7 @@ app = Celery("project", broker=os.environ["BROKER"], backend=os.environ["BACKEND
 URL = os.environ["URL"]
 FOLDER = Path(os.environ["CERTIFICATES"])
 AT_IMPORT = requests.post(URL, timeout=20).json()["connection"]
+OPEN_RESPONSES = []
 SESSION = requests.Session()
 CLIENT = httpx.Client(limits=httpx.Limits(max_connections=2, max_keepalive_connections=2))
 CLIENT.post(URL, timeout=20)  # as a check at startup does
@@ -68,6 +70,41 @@ def one_after_another(library):
     with new_client(library) as client:
         second = post(client)
     return [first, second, post(library)]
+
+
+def after_doubtful_call(library, how):
+    """Return the connections of the calls before and after it."""
+    before = connection(library)
+    if how == "unread":
+        library.post(f"{URL}/unread", data={"token": "secret"}, timeout=20)
+    elif how == "wrong length":
+        post(library, data=io.StringIO("Zoë"))
+    elif how == "close":
+        post(library, headers={"Connection": "close"})
+    else:
+        for entry in idle.idle_connections._entries:  # as if it had been in use for that long
+            for name in {"greenworker_opened_at", "greenworker_retires_at"} & vars(entry.connection).keys():
+                vars(entry.connection)[name] -= idle.MAX_AGE
+        post(library)
+    return before, connection(library)
+
+
+def under_keyword_wrapper(library):
+    """As in OpenTelemetry's instrumentation of urllib3."""
+    original = urllib3.HTTPConnectionPool.urlopen
+
+    def urlopen(pool, *args, **kwargs):
+        return original(pool, *args, **{**kwargs, "headers": dict(kwargs.get("headers") or {})})
+
+    with mock.patch.object(urllib3.HTTPConnectionPool, "urlopen", urlopen):
+        return [connection(library), connection(library)]
+
+
+def close_client_with_open_response(library):
+    with library.Client() as client:
+        number = connection(client)
+        OPEN_RESPONSES.append(client.send(client.build_request("POST", f"{URL}/half"), stream=True))
+    return number
 
 
 def in_turn(library):

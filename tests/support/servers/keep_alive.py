@@ -68,6 +68,9 @@ class Handler(BaseHTTPRequestHandler):
             self.server.open_connections.remove(self.number)
 
     def do_POST(self) -> None:
+        if self.path.endswith("/unread"):
+            self.wfile.write(b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n")
+            return
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         with self.server.changed:
             self.server.last_used = self.number

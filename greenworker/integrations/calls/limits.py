@@ -1,0 +1,275 @@
+"""Makes the calls of each client wait for their turn under ``[host PATTERN]``.
+
+Rules:
+
+* A call waits before it takes or opens a connection, and before the client starts any timeout. An idle connection that
+  it had taken first could be closed by its server meanwhile.
+* Nothing else about a call changes, and no hook runs for each chunk of a body.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from greenworker.integrations.calls.aiohttp import session_host
+from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
+from greenworker.integrations.calls.http_client import connection_host
+from greenworker.integrations.calls.observer import CallTiming, guarded, host_name
+from greenworker.integrations.calls.smtp import mail_server
+from greenworker.limits.calls.gate import CallGate, Turn
+
+TURN = "_greenworker_turn"  # an attribute of a connection or a response
+SERVER = "_greenworker_limited_server"  # of an SMTP connection, like the next
+HAS_SENT = "_greenworker_has_sent"
+
+
+class Limits:
+    """The state of the hooks."""
+
+    gate: CallGate | None = None
+    admitted: set[int] = set()  # noqa: RUF012 - the ids of httpx's requests that have their turn
+
+
+def _wait(host: str | None, *, counts_as_running: bool = True) -> Turn | None:
+    """``host`` is None if a call's address is invalid, which its client reports."""
+    gate = Limits.gate
+    if gate is None or host is None or not gate.is_limited(host):
+        return None
+    timing = CallTiming(host)
+    try:
+        return gate.wait(host, counts_as_running=counts_as_running)
+    finally:
+        timing.end()
+
+
+async def _wait_async(host: str | None) -> Turn | None:
+    gate = Limits.gate
+    if gate is None or host is None or not gate.is_limited(host):
+        return None
+    timing = CallTiming(host)
+    try:
+        return await gate.wait_async(host)
+    finally:
+        timing.end()
+
+
+def _end(turn: Turn | None) -> None:
+    if turn is not None:
+        turn.end()
+
+
+def _give(holder: Any, turn: Turn | None) -> None:
+    if turn is not None:
+        setattr(holder, TURN, turn)
+
+
+def _take(holder: Any) -> Turn | None:
+    turn: Turn | None = vars(holder).pop(TURN, None)
+    return turn
+
+
+def _close(original: Method, holder: Any, /, *args: Any, **kwargs: Any) -> Any:
+    try:
+        return original(holder, *args, **kwargs)
+    finally:
+        _end(_take(holder))
+
+
+# --- http.client, and with it urllib, urllib3, requests and botocore
+
+_connection_host = guarded(connection_host)
+
+
+def _putrequest(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
+    turn = _take(connection)
+    if turn is None or turn.has_ended:  # otherwise urllib3's pool has waited
+        turn = _wait(_connection_host(connection, *args, **kwargs))
+    try:
+        result = original(connection, *args, **kwargs)
+    except BaseException:
+        _end(turn)
+        raise
+    _give(connection, turn)
+    return result
+
+
+def _getresponse(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
+    turn = _take(connection)  # first, because this may close the connection and leave its socket to the response
+    try:
+        response = original(connection, *args, **kwargs)
+    except TypeError:  # urllib3 1.x tries Python 2's ``buffering=True``, and then calls again
+        _give(connection, turn)
+        raise
+    except BaseException:
+        _end(turn)
+        raise
+    if turn is None or response.length == 0:
+        _end(turn)
+    else:
+        _give(response, turn)
+        turn.note_answer()
+    return response
+
+
+def _get_conn(original: Method, pool: Any, /, *args: Any, **kwargs: Any) -> Any:
+    is_forwarded = pool.proxy is not None and (pool.host, pool.port) == (pool.proxy.host, pool.proxy.port)
+    turn = (
+        None if is_forwarded else _wait(host_name(pool.host, pool.port, pool.scheme))
+    )  # only the request has the host
+    try:
+        connection = original(pool, *args, **kwargs)
+    except BaseException:
+        _end(turn)
+        raise
+    _give(connection, turn)
+    return connection
+
+
+def install_http_client() -> None:
+    install_hooks(
+        "http.client",
+        MethodHook("HTTPConnection", "putrequest", _putrequest, ("method", "url")),
+        MethodHook("HTTPConnection", "getresponse", _getresponse),
+        MethodHook("HTTPConnection", "close", _close),
+        MethodHook("HTTPResponse", "_close_conn", _close),
+    )
+
+
+def install_urllib3() -> None:
+    install_hooks("urllib3.connectionpool", MethodHook("HTTPConnectionPool", "_get_conn", _get_conn))
+
+
+# --- httpx
+
+
+def _request_host(request: Any) -> str:
+    return host_name(request.url.raw_host.decode("ascii"), request.url.port, request.url.scheme)
+
+
+def handle_request(original: Method, transport: Any, /, request: Any, *args: Any, **kwargs: Any) -> Any:
+    """Limit a transport's call. One that passes it on to another may use this too, and only the first waits."""
+    turn = None if Limits.gate is None or id(request) in Limits.admitted else _wait(_request_host(request))
+    if turn is None:
+        return original(transport, request, *args, **kwargs)
+    try:
+        Limits.admitted.add(id(request))
+        response = original(transport, request, *args, **kwargs)
+    except BaseException:
+        turn.end()
+        raise
+    finally:
+        Limits.admitted.discard(id(request))
+    return _follow_stream(response, turn, "close", _close_stream)
+
+
+async def _handle_async_request(original: Method, transport: Any, /, request: Any, *args: Any, **kwargs: Any) -> Any:
+    turn = await _wait_async(_request_host(request))
+    try:
+        response = await original(transport, request, *args, **kwargs)
+    except BaseException:
+        _end(turn)
+        raise
+    return response if turn is None else _follow_stream(response, turn, "aclose", _aclose_stream)
+
+
+def _follow_stream(response: Any, turn: Turn, name: str, close: Method) -> Any:
+    """httpx closes a stream that has been read to its end, also if another transport has put it into a new response."""
+    if response.is_closed:
+        turn.end()
+    else:
+        setattr(response.stream, name, partial(close, response.stream, turn))
+        turn.note_answer()
+    return response
+
+
+def _close_stream(stream: Any, turn: Turn) -> None:
+    vars(stream).pop("close", None)
+    try:
+        stream.close()
+    finally:
+        turn.end()
+
+
+async def _aclose_stream(stream: Any, turn: Turn) -> None:
+    vars(stream).pop("aclose", None)
+    try:
+        await stream.aclose()
+    finally:
+        turn.end()
+
+
+def install_httpx(module: str = "httpx") -> None:
+    install_hooks(
+        module,
+        MethodHook("HTTPTransport", "handle_request", handle_request, ("request",)),
+        MethodHook("AsyncHTTPTransport", "handle_async_request", _handle_async_request, ("request",)),
+    )
+
+
+def install_httpx2() -> None:
+    install_httpx("httpx2")
+
+
+# --- aiohttp
+
+
+_session_host = guarded(session_host)
+
+
+async def _session_request(original: Method, /, *args: Any, **kwargs: Any) -> Any:
+    turn = await _wait_async(_session_host(*args, **kwargs))
+    try:
+        response = await original(*args, **kwargs)
+    except BaseException:
+        _end(turn)
+        raise
+    if turn is None or response.connection is None:
+        _end(turn)
+    else:
+        response.connection.add_callback(turn.end)
+        turn.note_answer()
+    return response
+
+
+def install_aiohttp() -> None:
+    install_hooks("aiohttp", MethodHook("ClientSession", "_request", _session_request, ("method", "str_or_url")))
+
+
+# --- smtplib: a connection counts as running until it is closed, and each mail counts for the rate
+
+_mail_server = guarded(mail_server)
+
+
+def _smtp_connect(original: Method, smtp: Any, /, *args: Any, **kwargs: Any) -> Any:
+    _end(_take(smtp))
+    server = _mail_server(smtp, *args, **kwargs)
+    vars(smtp).update({SERVER: server, HAS_SENT: False})
+    _give(smtp, _wait(server))
+    try:
+        return original(smtp, *args, **kwargs)
+    except BaseException:
+        _end(_take(smtp))
+        raise
+
+
+def _sendmail(original: Method, smtp: Any, /, *args: Any, **kwargs: Any) -> Any:
+    own = vars(smtp).get(TURN)
+    has_turn = own is not None and not own.has_ended  # otherwise an earlier run has opened the connection
+    turn = None
+    if vars(smtp).get(HAS_SENT) or not has_turn:
+        turn = _wait(vars(smtp).get(SERVER), counts_as_running=not has_turn)
+    setattr(smtp, HAS_SENT, True)
+    try:
+        return original(smtp, *args, **kwargs)
+    finally:
+        _end(turn)
+
+
+def install_smtp() -> None:
+    install_hooks(
+        "smtplib",
+        MethodHook("SMTP", "connect", _smtp_connect, ("host", "port")),
+        MethodHook("SMTP", "sendmail", _sendmail),
+        MethodHook("SMTP", "close", _close),
+    )

@@ -1,0 +1,48 @@
+"""How many calls wait for each host's limit, and for how long."""
+
+from __future__ import annotations
+
+import heapq
+import time
+from dataclasses import dataclass
+from typing import Any
+
+MAX_HOSTS = 500  # that are remembered, besides those for which calls wait
+MAX_LISTED = 20
+NEW_WEIGHT = 0.05  # of a call in the mean: roughly the last twenty count
+RECENT = 60.0  # seconds
+
+
+@dataclass(slots=True)
+class _Waits:
+    waiting: int = 0
+    calls: int = 0
+    seconds: float = 0.0
+    ended_at: float = 0.0  # monotonic
+
+
+class HostWaits:
+    """The arbiter's thread writes it. Any thread may call ``report``."""
+
+    def __init__(self) -> None:
+        self._hosts: dict[str, _Waits] = {}  # the least recently called first
+
+    def on_arrival(self, host: str) -> None:
+        waits = self._hosts[host] = self._hosts.pop(host, _Waits())
+        waits.waiting += 1
+        if len(self._hosts) > MAX_HOSTS:
+            self._hosts.pop(next((name for name, each in self._hosts.items() if not each.waiting), ""), None)
+
+    def on_departure(self, host: str, seconds: float) -> None:
+        waits = self._hosts[host]
+        waits.waiting -= 1
+        waits.calls += 1
+        waits.seconds += max(NEW_WEIGHT, 1 / waits.calls) * (seconds - waits.seconds)
+        waits.ended_at = time.monotonic()
+
+    def report(self) -> dict[str, dict[str, Any]]:
+        """Return the calls that are ``waiting`` and the ``wait_seconds`` of a recent one, for the worst hosts."""
+        since = time.monotonic() - RECENT
+        recent = [(host, each) for host, each in self._hosts.copy().items() if each.waiting or each.ended_at > since]
+        worst = heapq.nlargest(MAX_LISTED, recent, key=lambda pair: (pair[1].waiting, pair[1].seconds))
+        return {host: {"waiting": each.waiting, "wait_seconds": each.seconds} for host, each in worst}

@@ -1,0 +1,211 @@
+"""``[host PATTERN]`` limits the calls that tasks make, as the server sees them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from itertools import pairwise
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+import pytest
+
+from greenworker.errors import EXIT_CONFIG
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.scene import BROKERS, OpenScene, Scene
+from tests.support.servers.counting import CountingMailServer, CountingServer
+from tests.support.worker import Worker, run
+
+CLIENTS = ["requests", "urllib", "urllib3", "httpx", "httpx2", "httpx-async", "aiohttp", "to_thread"]
+FULL = pytest.mark.full
+places = pytest.mark.parametrize("place", ["green", "child"])
+
+
+class Site(NamedTuple):
+    """``two`` and ``other`` take two calls at once, and ``paced`` twenty a second."""
+
+    scene: Scene
+    two: CountingServer
+    other: CountingServer
+    paced: CountingServer
+    mail: CountingMailServer
+
+
+def worker(scene: Scene, *arguments: str, name: str = "worker", **sections: Any) -> Worker:
+    (scene.folder / "project.py").write_text(load_program("host_limits/project"))
+    environ = {"BROKER": scene.url, "BACKEND": scene.results_url}
+    return scene.worker(name, app="project:app", arguments=arguments, environ=environ, **sections)
+
+
+@pytest.fixture(
+    scope="module", params=["gevent", *(pytest.param(pool, marks=FULL) for pool in ("eventlet", "threads"))]
+)
+def site(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[Site]:
+    with CountingServer() as two, CountingServer() as other, CountingServer() as paced, CountingMailServer() as mail:
+        scene = open_module_scene("redis", results="redis")
+        sections = {
+            "host 127.*": {"max_running": 1},
+            f"host {two.host}": {"max_running": 2},
+            f"host {other.host}": {"max_running": 2},
+            f"host {paced.host}": {"rate_limit": "20/s"},
+            f"host {mail.host}": {"max_running": 2, "rate_limit": "20/s"},
+            "task tests.*": {"soft_time_limit": "25s"},
+        }
+        with worker(scene, "-P", request.param, "-c", "12", "--children", "4", **sections):
+            yield Site(scene, two, other, paced, mail)
+
+
+@pytest.fixture
+def tag() -> str:
+    return uuid4().hex
+
+
+def outcomes(scene: Scene, ids: list[str]) -> list[Any]:
+    return [scene.client.AsyncResult(each).get(timeout=60, propagate=False) for each in ids]
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+def test_the_parallel_calls_of_tasks_and_children_count_until_their_bodies_end(site: Site, client: str, tag) -> None:
+    """The last calls wait for longer than their timeout."""
+    url = f"{site.two.url}/{tag}/stream/0.25"
+    ids = [each for place in ("green", "child") for each in site.scene.send(place, "in_parallel", client, url, 8, 1.5)]
+    assert outcomes(site.scene, ids) == [["ok"] * 8] * 2
+    assert (site.two.counts.peaks[tag], len(site.two.counts.starts[tag])) == (2, 16)
+
+
+@places
+def test_a_rate_spaces_the_calls(site: Site, place: str, tag: str) -> None:
+    site.scene.run(place, "in_parallel", "urllib", f"{site.paced.url}/{tag}/slow/0", 21)
+    starts = site.paced.counts.starts[tag]
+    assert len(starts) == 21
+    assert starts[-1] - starts[0] > 0.7
+
+
+@places
+def test_a_mail_connection_counts_as_running_and_each_mail_for_the_rate(site: Site, place: str) -> None:
+    before = len(site.mail.counts.starts["mails"])
+    assert outcomes(site.scene, site.scene.send(place, "mail", site.mail.host, 5, count=4)) == [None] * 4
+    starts = site.mail.counts.starts["mails"][before:]
+    assert site.mail.counts.peaks["connections"] <= 2
+    assert len(starts) == 20
+    assert starts[-1] - starts[0] > 0.65
+
+
+@places
+@pytest.mark.parametrize("how", ["itself", "new threads"])
+def test_runs_that_call_the_host_that_they_stream_from_take_turns(site: Site, place: str, how: str, tag: str) -> None:
+    source, target = f"{site.two.url}/source/stream/0.1", f"{site.two.url}/{tag}/slow/0.05"
+    ids = site.scene.send(place, "copy", source, target, how, count=4)
+    assert all(set(answers) == {"ok"} for answers in outcomes(site.scene, ids))
+    assert site.two.counts.peaks[tag] <= 2
+
+
+@places
+def test_runs_may_copy_between_two_hosts_in_both_directions(site: Site, place: str, tag: str) -> None:
+    urls = [f"{server.url}/{tag}/stream/0.1" for server in (site.two, site.other)]
+    ids = site.scene.send_each(place, [("copy", *urls), ("copy", *reversed(urls))] * 3)
+    assert outcomes(site.scene, ids) == [["ok", "ok"]] * 6
+
+
+@FULL
+def test_a_call_that_a_global_thread_makes_for_a_streaming_run_goes_ahead_in_the_end(site: Site, tag: str) -> None:
+    if "threads, " in str(site.scene.client.control.inspect().stats()):
+        pytest.skip("native threads do not know whom they work for")
+    site.scene.run("green", "start_executor")
+    url = f"{site.two.url}/{tag}/stream/0.1"
+    assert outcomes(site.scene, site.scene.send("green", "copy", url, url, "executor", count=2)) == [["ok", "ok"]] * 2
+
+
+@places
+def test_the_end_of_a_run_ends_its_calls(site: Site, place: str, tag: str) -> None:
+    url = f"{site.two.url}/{tag}/stream/30"
+    for _ in range(2):
+        site.scene.run(place, "leave_open", url, 2)
+        if place == "child":
+            site.scene.outcome(*site.scene.send(place, "die_with_open_call", url))
+    assert site.scene.run(place, "get", "requests", f"{site.two.url}/{tag}/slow/0") == "ok"
+
+
+@places
+def test_a_deadline_or_a_revoke_ends_a_wait_and_the_reports_show_it(site: Site, place: str, tag: str) -> None:
+    scene = site.scene
+    with CountingServer() as one:
+        busy = scene.call("child", "get", "requests", f"{one.url}/busy/slow/40", 60)
+        wait_until(lambda: one.counts.running["busy"])
+        assert scene.run(place, "give_up", f"{one.url}/{tag}/slow/0") == "gave up"
+        waiting = scene.call("child", "get", "httpx", f"{one.url}/{tag}/slow/0")
+
+        def row() -> dict[str, Any]:
+            (reply,) = scene.client.control.inspect(limit=1, timeout=20).services().values()
+            return reply.get(one.host, {})
+
+        wait_until(lambda: row().get("waiting") == 1, 20.0)
+        assert row()["wait_seconds"] > 0
+        waiting.revoke(terminate=True)
+        wait_until(lambda: row()["waiting"] == 0, 20.0)
+        busy.revoke(terminate=True)
+        assert scene.run(place, "get", "urllib", f"{one.url}/later/slow/0") == "ok"
+        assert not one.counts.starts[tag]
+
+
+@FULL
+@pytest.mark.parametrize("broker", BROKERS)
+def test_two_workers_share_a_limit_and_a_dead_ones_calls_stop_counting(open_scene: OpenScene, broker, tag) -> None:
+    scene = open_scene(broker, results="redis", broker={"lease_timeout": "4s"})
+    with CountingServer(capacity=6) as server:
+        limit = {f"host {server.host}": {"max_running": 6, "running_scope": "cluster"}}
+        first, second = (worker(scene, "-P", "gevent", "-c", "4", "-Q", name, name=name, **limit) for name in "ab")
+        with first, second:
+            url = f"{server.url}/{tag}/slow/0.1"
+            long = scene.call("green", "embed", url, 600, queue="a")
+            wait_until(lambda: server.counts.running[tag] == 6, 30.0)
+            assert scene.call("child", "embed", url, 12, queue="b").get(timeout=30) is None
+            assert not long.ready(), "the second worker had to wait for the first one's whole backlog"
+            assert long.get(timeout=60) is None
+            assert server.counts.peaks[tag] == 6
+            scene.call("green", "embed", f"{server.url}/killed/slow/20", 6, queue="a")
+            wait_until(lambda: server.counts.running["killed"] == 6, 30.0)
+            first.kill()
+            assert scene.call("green", "embed", url, 6, queue="b").get(timeout=15) is None
+
+
+@FULL
+def test_the_processes_of_a_worker_and_its_shared_hosts_count_together(open_scene: OpenScene, tag: str) -> None:
+    scene = open_scene("redis", results="redis", worker={"observe_calls": "no", "reuse_connections": "yes"})
+    limit = {"host *": {"max_running": 3, "shared": "yes", "rate_limit": "40/s", "rate_scope": "cluster"}}
+    with CountingServer() as server, worker(scene, "-P", "gevent", "-c", "4", "--processes", "2", **limit):
+        urls = [f"http://{name}:{server.server_port}/{tag}/stream/0.2" for name in ("localhost", "127.0.0.1")]
+        calls = [("in_parallel", client, url, 4) for client in ("httpx", "requests") for url in urls * 2]
+        ids = scene.send_each("green", calls)
+        top = run(scene.folder, "top", "-C", "client.ini", "--json")
+        assert outcomes(scene, ids) == [["ok"] * 4] * 8
+        assert server.counts.peaks[tag] == 3
+        assert server.host in json.loads(top.stdout)["host_waits"]
+        starts = server.counts.starts[tag]
+        assert all(later - earlier > 0.1 for earlier, later in pairwise(starts[::10]))
+
+
+@FULL
+def test_a_cluster_wide_count_needs_a_store(open_scene: OpenScene) -> None:
+    scene = open_scene("rabbitmq")
+    refused = scene.worker(**{"host *": {"max_running": 4, "running_scope": "cluster"}})
+    refused.launch()
+    assert refused.wait() == EXIT_CONFIG
+    assert "worker.ini:" in refused.output and "[host *]" in refused.output and "store_url" in refused.output
+
+
+@FULL
+def test_the_doctors_section_stops_the_refusals(open_scene: OpenScene, tag: str) -> None:
+    scene = open_scene("redis", results="redis")
+    with CountingServer(capacity=10) as server:
+        with worker(scene, "-P", "gevent", "-c", "2"):
+            for _ in range(8):
+                outcomes(scene, scene.send("green", "embed", f"{server.url}/{tag}/slow/0.6", 16, count=2))
+                outcomes(scene, scene.send("green", "embed", f"{server.url}/{tag}/slow/0.6", 2))
+            report = run(scene.folder, "doctor", "-C", "client.ini", "--write", "next.ini")
+        text = (scene.folder / "next.ini").read_text()
+        assert f"[host {server.host}]" in text and "[limit" not in text, report.stdout
+        with worker(scene, "-P", "gevent", "-c", "2", "-C", "next.ini"):
+            ids = scene.send("green", "embed", f"{server.url}/{tag}/slow/0.1", 16, count=4)
+            assert outcomes(scene, ids) == [None] * 4

@@ -1,0 +1,109 @@
+"""A Celery project whose tasks call a function of this module, in the worker's own process or in a child."""
+
+import asyncio
+import os
+import signal
+import smtplib
+import time
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import aiohttp
+import httpx
+import requests
+import urllib3
+from celery import Celery
+
+app = Celery("project", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
+EXECUTOR = ThreadPoolExecutor(2)
+KEPT = []
+
+
+def call(name, *args):
+    return globals()[name](*args)
+
+
+app.task(name="tests.green", isolation="green")(call)
+app.task(name="tests.child", isolation="process")(call)
+
+
+def get(client, url, timeout=20):
+    match client:
+        case "requests":
+            return requests.get(url, timeout=timeout).text
+        case "httpx" | "httpx2":
+            return globals()[client].get(url, timeout=timeout).text
+        case "urllib3":
+            return urllib3.PoolManager().request("GET", url, timeout=urllib3.Timeout(total=timeout)).data.decode()
+    with urllib.request.urlopen(url, timeout=timeout) as response:
+        return response.read().decode()
+
+
+async def get_async(client, url, timeout):
+    if client == "to_thread":
+        return await asyncio.to_thread(get, "requests", url, timeout)
+    if client == "aiohttp":
+        async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(timeout)) as session, session.get(url) as got:
+            return await got.text()
+    async with httpx.AsyncClient(timeout=timeout, verify=False) as session:
+        return (await session.get(url)).text
+
+
+def in_parallel(client, url, count, timeout=20):
+    async def gather():
+        return await asyncio.gather(*(get_async(client, url, timeout) for _ in range(count)))
+
+    if client in ("aiohttp", "httpx-async", "to_thread"):
+        return asyncio.run(gather())
+    with ThreadPoolExecutor(count) as threads:
+        return list(threads.map(partial(get, client, timeout=timeout), [url] * count))
+
+
+def embed(url, count):
+    """Fail if any call is refused."""
+    with ThreadPoolExecutor(count) as threads:
+        for response in threads.map(partial(requests.get, timeout=20), [url] * count):
+            response.raise_for_status()
+
+
+def copy(source, target, how="itself"):
+    """Call ``target`` while the response of ``source`` is open."""
+    with requests.get(source, stream=True, timeout=20) as response:
+        time.sleep(0.3)  # until the other runs have theirs open
+        if how == "itself":
+            answers = [get("httpx", target)]
+        elif how == "new threads":
+            answers = in_parallel("requests", target, 6)
+        else:
+            answers = [EXECUTOR.submit(get, "requests", target).result()]
+        return [response.text, *answers]
+
+
+def start_executor():
+    list(EXECUTOR.map(time.sleep, [0.1, 0.1]))
+
+
+def leave_open(url, count):
+    KEPT.extend(requests.get(url, stream=True, timeout=20) for _ in range(count))
+
+
+def die_with_open_call(url):
+    leave_open(url, 1)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def give_up(url):
+    async def attempt():
+        try:
+            await asyncio.wait_for(get_async("aiohttp", url, 20), 0.3)
+        except TimeoutError:
+            return "gave up"
+
+    return asyncio.run(attempt())
+
+
+def mail(server, count):
+    with smtplib.SMTP(server, timeout=20) as smtp:
+        for _ in range(count):
+            smtp.sendmail("shop@example.org", "customer@example.org", "Hello")
