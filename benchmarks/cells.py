@@ -27,7 +27,7 @@ from benchmarks import (
     streams,
     waiting,
 )
-from benchmarks.contenders import CONTENDERS, FAN_OUT_SLOTS, REUSING, fan_out_contenders
+from benchmarks.contenders import BARE_POOL, CONTENDERS, FAN_OUT_SLOTS, REUSING, fan_out_contenders
 from benchmarks.hosts import A_SEVENTH_BROKEN
 from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
 from benchmarks.rates import CPU, OVER_IDEAL, TASKS
@@ -390,6 +390,13 @@ def reuse_goal(cell: str, client: str, other_client: str, least: float) -> Goal:
     return Goal(text, ratio(reusing, other, fan_out.RATE), least=least)
 
 
+def cost_goal(other: str, most: float) -> Goal:
+    """The CPU time of a delivery with a shared PoolManager, over that of another worker."""
+    client = "urllib3.PoolManager"
+    ours, theirs = (f"{name} ({client}, {FAN_OUT_SLOTS['fan-out'][client][name]})" for name in (OURS, other))
+    return Goal(f"times the CPU time of {other}, for {client}", ratio(ours, theirs, fan_out.DELIVERY_CPU), most=most)
+
+
 def loses(most: float) -> Goal:
     return Goal(hazards.LOST, read(AUTOMATIC, hazards.LOST), most=most)
 
@@ -413,6 +420,8 @@ CELLS = {
     "fan-out": fan_out_cell(
         "fan-out",
         "HTTPS deliveries from one core to 100 hosts",
+        cost_goal(BARE_POOL, most=1.2),
+        cost_goal("dramatiq", most=0.9),
         reuse_goal("fan-out", "requests.post", "requests.Session", least=0.85),
         reuse_goal("fan-out", "httpx.post", "requests.Session", least=0.85),
         reuse_goal("fan-out", "httpx.Client", "requests.Session", least=0.85),

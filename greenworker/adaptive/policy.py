@@ -159,7 +159,7 @@ class ConcurrencyPolicy:
                 self._on_call_ended(task, run, CallEnded(seen.number, seen.refusal, is_error=True), started_at, now)
             elif seen.number in run.open_calls:  # the limits have counted its answer at the headers
                 service, call = run.open_calls.pop(seen.number)
-                service.count_end(now, now - call.began_at, "", call.open_calls)
+                service.count_end(now, now - call.began_at, "", call.open_calls, call.weight)
         elif isinstance(seen, Connecting):
             run.unanswered += -1 if seen.is_finished else 1
             run.connecting_since = math.inf if seen.is_finished else now
@@ -188,7 +188,7 @@ class ConcurrencyPolicy:
             run.last_refused[service] = False
             service.runs[task.name] += 1
         task.refusals.on_call_started()
-        run.open_calls[seen.number] = service, service.count_start(task.name, now)
+        run.open_calls[seen.number] = service, service.count_start(task.name, now, seen.weight)
 
     def _on_call_ended(self, task: TaskState, run: Observed, seen: CallEnded, started_at: float, now: float) -> None:
         if seen.number not in run.open_calls:
@@ -198,7 +198,8 @@ class ConcurrencyPolicy:
             service.active_at = now
         else:
             del run.open_calls[seen.number]
-            service.count_end(now, now - min(call.began_at, run.connecting_since), seen.refusal, call.open_calls)
+            seconds = now - min(call.began_at, run.connecting_since)
+            service.count_end(now, seconds, seen.refusal, call.open_calls, call.weight)
         run.has_server_error |= seen.is_error
         self._note_failure(task, run, service, seen, now)
         if service in run.last_refused:
@@ -310,7 +311,7 @@ class ConcurrencyPolicy:
     def close_calls(self, task: TaskState, run: Observed, verdict: Verdict, now: float) -> None:
         """Take a run off the load of its services."""
         for service, call in run.open_calls.values():  # it has left a response open, or its child has died
-            service.count_end(now, now - call.began_at, "", call.open_calls)
+            service.count_end(now, now - call.began_at, "", call.open_calls, call.weight)
         task.calling -= bool(run.last_refused)
         if run.last_status and (verdict is Verdict.FAILURE or run.caught or run.has_logged_error or run.has_retried):
             service, status = run.last_status

@@ -39,7 +39,8 @@ class Call(NamedTuple):
     number: int
     began_at: float
     load: int
-    open_calls: int
+    open_calls: float  # infinite if they are only estimated from a sample
+    weight: int = 1
 
 
 class ServiceUser(Protocol):
@@ -75,7 +76,7 @@ class Service:
         self.failed_at = -math.inf
         self._floor = floor
         self._fewest_refused = math.inf  # calls at once, at a recent refusal
-        self._refused_at = self._faded_at = -math.inf
+        self._refused_at = self._faded_at = self._sampled_at = -math.inf
         self._recent_calls = self._recent_refusals = self._recent_seconds = 0.0
         self._recent_since = -math.inf  # when the calls began, or resumed after a pause
         self._accepted_at_refusal = 0.0  # calls in the minute before the last refusal
@@ -124,22 +125,27 @@ class Service:
         self.ceiling.chance.on_refusal(call.number)
         self.ceiling.on_failure(call.number, call.load, call.began_at, now, f"it refused calls ({seen.refusal})")
 
-    def count_start(self, task: str, now: float) -> Call:
-        self.calls += 1
-        self.open_calls += 1
+    def count_start(self, task: str, now: float, weight: int = 1) -> Call:
+        self.calls += weight
+        self.open_calls += weight
+        if weight > 1:
+            self._sampled_at = now
         if task not in self.callers and len(self.callers) < MAX_CALLERS:
             self.callers[task] = SwallowedRefusals()
         load = self.load
-        return Call(self.ceiling.begin(load, now), now, load, self.open_calls)
+        is_estimate = now < self._sampled_at + self._slowest_answer + 1
+        return Call(self.ceiling.begin(load, now), now, load, math.inf if is_estimate else self.open_calls, weight)
 
-    def count_end(self, now: float, seconds: float, refusal: str, open_at_start: int) -> None:
+    def count_end(self, now: float, seconds: float, refusal: str, open_at_start: float, weight: int = 1) -> None:
         self._fade(now)
         self.active_at = now
-        self.open_calls -= 1
+        self.open_calls -= weight
+        if refusal:  # none of those is left out of a sample
+            weight = 1
         if self._recent_calls < 0.5:
             self._recent_since = now
-        self._recent_calls += 1
-        self._recent_seconds += seconds
+        self._recent_calls += weight
+        self._recent_seconds += weight * seconds
         if not refusal:
             self._slowest_answer = max(self._slowest_answer, seconds)
             self._refusing_since = math.inf
@@ -217,6 +223,7 @@ class Service:
         is_conclusive = self.refusals >= RANDOM_REFUSALS or self._fewest_refused <= self._floor
         at_once = 0 if self.ceiling.fails_at_random and is_conclusive else self._fewest_refused - 1
         is_quota = self.last_refusal in RATE_LIMITS and (self._has_quota or not at_once)
+        is_known = at_once < math.inf  # otherwise there has been only one burst of refusals, during a sample
         recent = {task: each for task, each in self.callers.items() if now < each.last_at + RECENT}
         refuses_all = self._in_a_row >= CUSTOMER_REFUSALS
         return {
@@ -227,7 +234,7 @@ class Service:
             and refuses_all
             and bool(recent),
             "refusal": self.last_refusal,
-            "at_once": at_once,
+            "at_once": at_once if is_known else None,
             "is_occasional": self._share_at_refusal <= MAX_USUAL and not self.ceiling.learned,
             "per_minute": self._accepted_at_refusal if is_quota else None,
         }

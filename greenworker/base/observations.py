@@ -21,10 +21,11 @@ ACCOUNT_SALT = os.urandom(16)  # made here, before the fork server starts, so th
 
 
 class CallStarted(NamedTuple):
-    """A call has begun. ``number`` is unique within the run."""
+    """A call has begun. ``number`` is unique within the run. In a sample, it stands for ``weight`` calls."""
 
     number: int
     host: str
+    weight: int = 1
 
 
 class CallEnded(NamedTuple):
@@ -47,6 +48,10 @@ class CallEnded(NamedTuple):
     has_body: bool = False
     failure: str = ""
     status: int = 0  # of an answer that is no refusal
+
+    @property
+    def has_failed(self) -> bool:
+        return bool(self.refusal or self.failure) or self.status >= 400
 
 
 class Connecting(NamedTuple):

@@ -174,11 +174,12 @@ def _limit_advice(found: Deployment, hosts: Hosts) -> tuple[str, Sections]:
     if per_minute >= 1:  # this needs no store, because workers can divide a rate among them
         rate = {header: {"rate_limit": f"{max(1, int(HEADROOM * per_minute))}/m", "rate_scope": "cluster"}}
         return f", or {WITHIN}:\n{format_sections(rate)}", rate
-    at_once = sum(report.at_once for report in hosts.reports)
-    if not at_once:
+    at_once = sum(report.at_once or 0 for report in hosts.reports)
+    is_known = all(report.at_once is not None for report in hosts.reports)
+    if is_known and not at_once:
         return ". No limit would help: the service also refuses with few calls at once", {}
     has_refused_only_once = all(report.bursts is not None and report.bursts < MIN_BURSTS for report in hosts.reports)
-    if has_refused_only_once:
+    if has_refused_only_once or not is_known:
         return f". {ONE_BURST}", {}
     limits: Sections = {header: max_running(int(HEADROOM * at_once))}
     if not all(node.has_limit_store for node in found.vitals.values()):

@@ -110,7 +110,7 @@ class Refusals:
     keys: Mapping[str, str | None] = field(default_factory=dict)
     # If tasks swallow its refusals: those runs by task name, and what it has accepted
     runs: Mapping[str, int] = field(default_factory=dict)
-    at_once: int = 0
+    at_once: int | None = 0  # None if it is not known
     per_minute: float = 0.0
     is_occasional: bool = False
     bursts: int | None = None  # 0.9.0 does not count them

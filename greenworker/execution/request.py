@@ -151,6 +151,7 @@ class Request:
         "_context",
         "acks_late",
         "breakdown",
+        "call_weight",
         "child",
         "delivery",
         "finalizers",
@@ -173,6 +174,7 @@ class Request:
         "subprocesses",
         "task",
         "timer",
+        "weight",
     )
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -193,6 +195,7 @@ class Request:
         self.runtime = 0.0
         self.stopwatch: Stopwatch | None = None  # while it runs in this process
         self.breakdown: Breakdown | None = None  # of its runtime
+        self.weight = self.call_weight = 1  # the runs that its time and its calls stand for: see scheduling/sampling
         self.stage = _RECEIVED
         self.line: Any = None  # the line in which it waits: see scheduling/queue
         self.number = 0  # decides its position in that line

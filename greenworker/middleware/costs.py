@@ -55,7 +55,7 @@ class TaskCosts(Middleware):
         return super().uses_hook(hook) and (hook is not Middleware.before_run or self._switch_timer is not None)
 
     def before_run(self, request: Request) -> None:
-        if request.child is None:  # a child times its own run
+        if request.weight and request.child is None:  # a child times its own run
             request.stopwatch = self._switch_timer.start_stopwatch()  # type: ignore[union-attr]
 
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
@@ -79,11 +79,11 @@ class TaskCosts(Middleware):
         if not has_not_run:
             costs[RUN_KEYS[bisect_left(BOUNDS, request.runtime)]] += 1
             costs[WAIT_KEYS[bisect_left(BOUNDS, wait_of(request))]] += 1
-            add_run_time(costs, request)
+            add_run_time(costs, request, 1 if stopwatch is None else request.weight)
         if type(request.message.sent_at) is int:
             costs["stamped"] += 1
         if is_brief and "cpu" in costs:
-            costs["cpu"] += request.runtime
+            costs["cpu"] += request.runtime * request.weight
         costs["runs"] += 1  # last, because readers take it as the sign of a change
 
     def totals(self) -> CostsByName:
@@ -146,8 +146,8 @@ def wait_error_of(message: TaskMessage) -> int | None:
     return 0 if type(milliseconds) is int and milliseconds // 1_000 == message.sent_at else 1
 
 
-def add_run_time(costs: defaultdict[str, float], request: Request) -> None:
-    """Add the run time of a request that has ended, and those of its parts that are known."""
+def add_run_time(costs: defaultdict[str, float], request: Request, weight: int = 1) -> None:
+    """Add the run time of a request that has ended, and those of its parts that are known, ``weight`` times."""
     costs["seconds"] += request.runtime
     breakdown: Breakdown | None = request.breakdown
     if breakdown is None:
@@ -155,19 +155,20 @@ def add_run_time(costs: defaultdict[str, float], request: Request) -> None:
     cpu, loop, connection, database, queries, hosts, core = breakdown
     shares_a_thread = request.task.runs_on_asyncio and request.child is None  # with the other coroutines
     if not shares_a_thread:
-        costs["cpu"] += min(max(0.0, cpu), request.runtime)  # the thread that ends an overdue run has another clock
-        costs["loop"] += loop
+        # The thread that ends an overdue run has another clock.
+        costs["cpu"] += weight * min(max(0.0, cpu), request.runtime)
+        costs["loop"] += weight * loop
         if core:
             measured = cpu + loop + connection + database + (sum(hosts.values()) if hosts else 0.0)
             core = max(0.0, min(core, request.runtime - measured))
-        costs["core"] += core
+        costs["core"] += weight * core
     states = registry.states
     if queries or states.get("django_queries") is ACTIVE or states.get("sqlalchemy_queries") is ACTIVE:
-        costs["database"] += database
-        costs["queries"] += queries
-    costs["connection"] += connection
+        costs["database"] += weight * database
+        costs["queries"] += weight * queries
+    costs["connection"] += weight * connection
     if registry.is_observing:
-        costs["calls"] += sum(hosts.values()) if hosts else 0.0
+        costs["calls"] += weight * sum(hosts.values()) if hosts else 0.0
     if hosts:
         for host, seconds in hosts.items():
-            costs[host_key(costs, HOST + host)] += seconds
+            costs[host_key(costs, HOST + host)] += weight * seconds

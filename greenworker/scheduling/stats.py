@@ -13,13 +13,14 @@ from greenworker.adaptive.database import DatabaseLimit
 from greenworker.adaptive.policy import SUCCESS, ConcurrencyPolicy, Observed, Verdict
 from greenworker.adaptive.task_state import TaskState
 from greenworker.base.clock import Clock
-from greenworker.base.observations import Observation, ReceiverFailed, ResultAwaited
+from greenworker.base.observations import CallEnded, Observation, ReceiverFailed, ResultAwaited
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, TimedOut
 from greenworker.execution.request import Request
 from greenworker.isolation.advice.symptoms import Symptom, symptom_of
 from greenworker.pool.slots import JobRun
 from greenworker.scheduling.memory_watch import MemoryWatch
+from greenworker.scheduling.sampling import Sampler
 from greenworker.scheduling.tally import RunTally
 from greenworker.scheduling.waits import RATE, Wait
 
@@ -53,6 +54,7 @@ class TaskStats:
         self.received = 0  # requests, in total
         self.ended = 0  # runs, in total
         self.tally = RunTally()
+        self.sampler = Sampler()
         self.waiting = 0
         self.asking = 0  # requests that are suspended briefly, with a claim to a slot
         self.starting = 0  # requests in the batch that is being put together
@@ -170,6 +172,7 @@ class Statistics(Middleware):
         self.hub_thread = threading.get_native_id() if is_green else None
         self.baseline = slots  # the tasks at once that are known to be safe; set by the worker
         self.host_waits: Callable[[], dict[str, dict[str, Any]]] = dict  # see HostWaits; set by the worker
+        self.samples = False  # whether it is enough to measure some of a busy name's runs; set by the worker
         self._running = 0
         self._max_running = math.ceil(slots * NAME_SHARE)
         self._now = clock.monotonic
@@ -222,6 +225,10 @@ class Statistics(Middleware):
         run.number = 0
         if task.limit is not None:
             run.number = self.policy.on_started(task, now)
+        if self.samples:
+            weight = run.subject.weight = stats.sampler.weigh(now)
+            if task.limit is None and now >= stats.sampler.watches_calls_until:
+                run.subject.call_weight = weight
 
     def on_observed(self, run: TaskRun, seen: Observation) -> None:
         self._observations.append((run, seen, self._now()))
@@ -242,6 +249,8 @@ class Statistics(Middleware):
             if isinstance(seen, ReceiverFailed):
                 run.stats.tally.add_receiver_error(seen.text)
                 continue
+            if isinstance(seen, CallEnded) and seen.has_failed:
+                run.stats.sampler.on_failed_call(at)
             if run.observed is None:
                 run.observed = Observed()
             self.policy.on_observed(run.stats.task, run.observed, seen, run.request.started_at, at)

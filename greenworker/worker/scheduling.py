@@ -10,6 +10,7 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
 from greenworker.adaptive.policy import ConcurrencyPolicy
+from greenworker.app.task_sections import has_history
 from greenworker.base.resources import cpu_count, default_memory_budget, limited_cgroup_statistics
 from greenworker.base.tree_memory import TreeMemory
 from greenworker.broker.drivers import driver_class_for
@@ -60,6 +61,7 @@ def make_statistics(
     memory = TreeMemory(os.getppid() if settings.processes else os.getpid(), cgroup)
     statistics = Statistics(policy, memory.measure, worker.clock, worker.pool.size, is_green=is_green, lock=lock)
     statistics.baseline = baseline if is_adaptive else settings.slots.maximum
+    statistics.samples = is_green and not has_history(worker.settings)  # which shows the parts of each run
     return statistics
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from urllib.parse import urlsplit
 from weakref import WeakValueDictionary
 
-from greenworker.integrations.calls.accounts import account_of
+from greenworker.integrations.calls.accounts import Accounts, account_of
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.observer import (
     OpenCall,
@@ -42,10 +42,14 @@ def _session_account(session: Any, *args: Any, headers: Any = None, auth: Any = 
 
 async def _session_request(original: Method, /, *args: Any, **kwargs: Any) -> Any:
     """aiohttp's public hooks would have to be added to each session, and the project may have made one at import."""
-    call = begin_call(session_host, *args, **kwargs)
-    if call is not None:
-        call.account = _session_account(*args, **kwargs) or 0
-    return await await_response(call, original(*args, **kwargs), _follow_body)
+
+    def begin() -> OpenCall | None:
+        call = begin_call(session_host, *args, **kwargs)
+        if call is not None and Accounts.are_needed:
+            call.account = _session_account(*args, **kwargs) or 0
+        return call
+
+    return await await_response(begin, original(*args, **kwargs), _follow_body)
 
 
 @guarded

@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from greenworker.base.observations import Connecting, current_report
-from greenworker.integrations.calls.accounts import account_of
+from greenworker.integrations.calls.accounts import Accounts, account_of
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.observer import (
     OPEN_CALL,
@@ -16,12 +16,15 @@ from greenworker.integrations.calls.observer import (
     begin_call,
     guarded,
     host_name,
+    is_error_answer,
+    is_sampled,
     objects_passed,
     report_answer,
     report_body_end,
     report_end,
 )
 
+LAST_ERROR = "_greenworker_error"  # an attribute of a connection
 READING_MODULES = frozenset({"http.client", "urllib3.response"})
 # urllib3's wrappers, and what an empty line in place of a chunk's size raises
 READ_ERRORS = frozenset({"ProtocolError", "ReadTimeoutError", "SSLError", "IncompleteRead", "ValueError"})
@@ -41,10 +44,19 @@ def _take_call(connection: Any) -> OpenCall | None:
     return call
 
 
+def _begin_late(connection: Any, error: BaseException | None = None) -> OpenCall | None:
+    """Begin a call that has failed outside the sample, unless a hook further in has reported this error."""
+    if is_sampled() or (error is not None and vars(connection).get(LAST_ERROR) == id(error)):
+        return None
+    vars(connection)[LAST_ERROR] = id(error)
+    return begin_call(connection_host, connection)
+
+
 def _putrequest(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
     result = original(connection, *args, **kwargs)
-    report_end(_take_call(connection))  # its response was never read
-    if (call := begin_call(connection_host, connection, *args, **kwargs)) is not None:
+    if (unread := _take_call(connection)) is not None:
+        report_end(unread)
+    if is_sampled() and (call := begin_call(connection_host, connection, *args, **kwargs)) is not None:
         setattr(connection, OPEN_CALL, call)
     return result
 
@@ -66,12 +78,18 @@ def _send(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> An
     except BrokenPipeError:  # a server may refuse before it has read the body, and urllib3 then reads that response
         raise
     except BaseException as exc:
-        report_end(_take_call(connection), exc)
+        report_end(_take_call(connection) or _begin_late(connection, exc), exc)
         raise
 
 
 def _connect(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
     """urllib3 opens an HTTPS connection before it begins the request."""
+    if not is_sampled():
+        try:
+            return original(connection, *args, **kwargs)
+        except BaseException as exc:
+            report_end(_begin_late(connection, exc), exc)
+            raise
     timing = _time_call(connection)
     _report_connecting(is_finished=False)
     try:
@@ -104,9 +122,12 @@ def _getresponse(original: Method, connection: Any, /, *args: Any, **kwargs: Any
         setattr(connection, OPEN_CALL, call)
         raise
     except BaseException as exc:
-        report_end(call, exc)
+        report_end(call or _begin_late(connection, exc), exc)
         raise
-    report_answer(call, response, _follow_body)
+    if call is not None:
+        report_answer(call, response, _follow_body)
+    elif is_error_answer(response):
+        report_answer(_begin_late(connection), response)
     return response
 
 
@@ -143,7 +164,7 @@ def install() -> None:
     install_hooks(
         "http.client",
         MethodHook("HTTPConnection", "putrequest", _putrequest, ("method", "url")),
-        MethodHook("HTTPConnection", "putheader", _putheader),
+        *([MethodHook("HTTPConnection", "putheader", _putheader)] if Accounts.are_needed else []),
         MethodHook("HTTPConnection", "send", _send),
         MethodHook("HTTPConnection", "getresponse", _getresponse),
         MethodHook("HTTPResponse", "_close_conn", _close_conn),

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from greenworker.integrations.calls.accounts import account_of
+from greenworker.integrations.calls.accounts import Accounts, account_of
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.observer import (
     OpenCall,
@@ -14,6 +15,8 @@ from greenworker.integrations.calls.observer import (
     begin_call,
     guarded,
     host_name,
+    is_error_answer,
+    is_sampled,
     objects_passed,
     report_answer,
     report_body_end,
@@ -32,7 +35,7 @@ def _url_host(holder: Any) -> str:
 
 @guarded
 def _begin_request(request: Any) -> OpenCall | None:
-    account = account_of(request.headers.raw)
+    account = account_of(request.headers.raw) if Accounts.are_needed else 0
     call = begin_call(_url_host, request)
     if call is not None:
         call.account = account
@@ -40,19 +43,23 @@ def _begin_request(request: Any) -> OpenCall | None:
 
 
 def _handle_request(original: Method, transport: Any, /, request: Any, *args: Any, **kwargs: Any) -> Any:
-    call = _begin_request(request)
+    is_in_sample = is_sampled()
+    call = _begin_request(request) if is_in_sample else None
     try:
         response = original(transport, request, *args, **kwargs)
     except BaseException as exc:
-        report_end(call, exc)
+        report_end(call if is_in_sample else _begin_request(request), exc)
         raise
-    report_answer(call, response, _follow_body)
+    if is_in_sample:
+        report_answer(call, response, _follow_body)
+    elif is_error_answer(response):
+        report_answer(_begin_request(request), response)
     return response
 
 
 async def _handle_async_request(original: Method, transport: Any, /, request: Any, *args: Any, **kwargs: Any) -> Any:
-    call = _begin_request(request)
-    return await await_response(call, original(transport, request, *args, **kwargs), _follow_body)
+    pending = original(transport, request, *args, **kwargs)
+    return await await_response(partial(_begin_request, request), pending, _follow_body)
 
 
 @guarded

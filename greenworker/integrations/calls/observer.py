@@ -5,6 +5,7 @@ Rules:
 * A hook never alters, delays or repeats a call. It passes on the arguments, the result and the exception as they are.
 * A hook is installed only on a method with the expected parameters, and its own errors never reach the task.
 * No hook runs for each chunk of a body.
+* In a run that is not in the sample (``scheduling/sampling``), the hooks only look for a call that has failed.
 
 An HTTP call with a status of 200 to 399 lasts until its body has been read, closed or lost. Any other ends at the
 headers.
@@ -19,6 +20,7 @@ import traceback
 from collections.abc import Callable, Iterator
 from typing import Any, ParamSpec, TypeVar
 
+from greenworker.base.current import CURRENT
 from greenworker.base.host_failures import INTERRUPTED, host_failure
 from greenworker.base.observations import (
     BROKEN_RESPONSE,
@@ -116,6 +118,11 @@ def report_for_call() -> Report | None:
     return current_report() or (None if current_stopwatch() is None else lambda observation: None)
 
 
+def is_sampled() -> bool:
+    """Return whether all calls of the current run are to be reported. Otherwise, begin a call once it has failed."""
+    return bool(getattr(CURRENT.get(), "call_weight", 1))
+
+
 @guarded
 def begin_call(destination: Callable[..., str], /, *args: Any, **kwargs: Any) -> OpenCall | None:
     report = report_for_call()
@@ -123,7 +130,7 @@ def begin_call(destination: Callable[..., str], /, *args: Any, **kwargs: Any) ->
         return None
     host = destination(*args, **kwargs)
     call = OpenCall(report, next_number(), host)
-    report(CallStarted(call.number, host))
+    report(CallStarted(call.number, host, getattr(CURRENT.get(), "call_weight", 1) or 1))
     return call
 
 
@@ -229,15 +236,27 @@ def host_name(name: str, port: int | None, scheme: str = "") -> str:
     return f"{name}:{port or default_port}"
 
 
-async def await_response(call: OpenCall | None, pending: Any, follow_body: FollowBody) -> Any:
+async def await_response(begin: Callable[[], OpenCall | None], pending: Any, follow_body: FollowBody) -> Any:
+    """Await and report a call, which ``begin`` begins."""
+    is_in_sample = is_sampled()
+    call = begin() if is_in_sample else None
     try:
         response = await pending
     except BaseException as exc:
+        call = call if is_in_sample else begin()
         status = getattr(exc, "status", None)  # aiohttp's raise_for_status=True
         if isinstance(status, int) and status >= 400 and exc.__cause__ is None:  # it also gives garbage a 400
             report_answer(call, exc)
         else:
             report_end(call, exc)
         raise
-    report_answer(call, response, follow_body)
+    if is_in_sample:
+        report_answer(call, response, follow_body)
+    elif is_error_answer(response):
+        report_answer(begin(), response)
     return response
+
+
+@guarded
+def is_error_answer(response: Any) -> bool:
+    return bool((getattr(response, "status_code", None) or response.status) >= 400)

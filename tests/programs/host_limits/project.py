@@ -1,6 +1,7 @@
 """A Celery project whose tasks call a function of this module, in the worker's own process or in a child."""
 
 import asyncio
+import importlib
 import os
 import signal
 import smtplib
@@ -33,7 +34,7 @@ def get(client, url, timeout=20):
         case "requests":
             return requests.get(url, timeout=timeout).text
         case "httpx" | "httpx2":
-            return globals()[client].get(url, timeout=timeout).text
+            return importlib.import_module(client).get(url, timeout=timeout).text
         case "urllib3":
             return urllib3.PoolManager().request("GET", url, timeout=urllib3.Timeout(total=timeout)).data.decode()
     with urllib.request.urlopen(url, timeout=timeout) as response:

@@ -179,6 +179,9 @@ def host_key(url: Any) -> Any:
         ("https://xn--bcher-kva.example/", "xn--bcher-kva.example"),
         ("http://[2001:DB8:0::1%25eth0]:80/", "[2001:db8::1]"),
         ("http://192.0.2.1:80", "192.0.2.1"),
+        ("https://example.org:/a", "example.org"),
+        ("https://straße.example/", httpx.URL("https://straße.example/").raw_host.decode()),
+        (["https://example.org/a", "https://example.org/b"], "example.org"),
         (b"https://example.org/", "example.org"),
         (httpx.URL("https://ann:secret@example.org/"), "example.org"),
         (None, None),
@@ -191,10 +194,18 @@ def test_key_may_be_the_host_of_a_url(url: Any, host: str | None) -> None:
 
 def test_values_without_a_host_have_keys_of_their_own_that_reveal_nothing() -> None:
     texts = ["", "/secret", "file:///secret", "https://secret:pass/word@example.org", "http://[secret]/", "a secret"]
-    values = [*texts, "http://a..b/", "http://\ud800/", "x" * 1_000_000, "@" * 1_000_000, 7, ["a"], {"secret": 1}]
+    values = [*texts, "http://a..b/", "http://\ud800/", "x" * 1_000_000, "@" * 1_000_000, 7, ["a", "b"], {"secret": 1}]
     keys = {host_key(value) for value in values}
     assert len(keys) == len(values)
     assert all(re.fullmatch("no-host-[0-9a-f]{20}", each) for each in keys)
+
+
+def test_a_list_of_several_hosts_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    key = parse_max_running("task shop.ship", "4 per host of header several", ship).key
+    for _ in range(2):
+        key.value([], {}, {"several": ["https://a.example/", "https://b.example/"]})
+    (warning,) = caplog.messages
+    assert "per host of header several" in warning and "[host PATTERN]" in warning
 
 
 @pytest.mark.parametrize("source", ["argument order.url", "header url"])

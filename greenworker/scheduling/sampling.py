@@ -1,0 +1,43 @@
+"""Chooses the runs of a task name whose time and calls are measured. Measuring all costs a busy worker a fifth.
+
+Rules:
+
+* Up to SAMPLED_RATE runs a second, all are measured. Of more, a random sample is, in which each stands for several.
+* The counts of runs and of failed calls are exact. After a failed call, all calls are observed for a while, because
+  the reports on a service that refuses calls have to know how many were open.
+"""
+
+from __future__ import annotations
+
+import math
+from random import Random
+
+SAMPLED_RATE = 50  # runs a second
+WATCH_AFTER_FAILURE = 10.0  # seconds
+
+_random = Random().random  # not the project's generator, which may have a fixed seed
+
+
+class Sampler:
+    """Times are monotonic. Until ``watches_calls_until``, all calls are to be observed."""
+
+    __slots__ = ("_before", "_second_ends_at", "_started", "watches_calls_until")
+
+    def __init__(self) -> None:
+        self.watches_calls_until = -math.inf
+        self._second_ends_at = -math.inf
+        self._started = 0  # runs in this second
+        self._before = 0  # and in the one before
+
+    def weigh(self, now: float) -> int:
+        """Return for how many runs the one that starts now stands, or 0 if it is not measured."""
+        if now >= self._second_ends_at:
+            self._before = self._started if now < self._second_ends_at + 1 else 0
+            self._started = 0
+            self._second_ends_at = now + 1
+        self._started += 1
+        weight = (max(self._started, self._before) - 1) // SAMPLED_RATE + 1
+        return weight if weight == 1 or _random() * weight < 1 else 0
+
+    def on_failed_call(self, now: float) -> None:
+        self.watches_calls_until = now + WATCH_AFTER_FAILURE
