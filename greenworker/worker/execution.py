@@ -76,6 +76,7 @@ from greenworker.worker.state_db import StateDB
 
 if TYPE_CHECKING:
     from greenworker.broker.publisher import Publisher
+    from greenworker.scheduling.stats import Statistics
     from greenworker.worker.controller import WorkController
     from greenworker.worker.history_writer import HistoryWriter
     from greenworker.worker.host_limits import HostLimits
@@ -149,9 +150,7 @@ class Execution:
             run_in_slot=self._run_in_slot,
             on_deaths=self._refresh_prefetch,
         )
-        self._statistics = make_statistics(worker, self._is_limited, self.limits.scheduler_lock)
-        if self.host_limits is not None:
-            self._statistics.host_waits = self.host_limits.arbiter.waits.report
+        self._statistics = self._make_statistics()
         self.database_gate = self._make_database_gate()
         self.children = worker.isolation.make_gate(
             engine=worker.engine,
@@ -323,6 +322,12 @@ class Execution:
         is_as_in_celery = worker.baseline.is_prefork_sized or worker.baseline.is_threaded
         takes_turns = not (is_as_in_celery and has_fixed_concurrency(worker.settings))
         return DatabaseGate(self._statistics, worker.clock, self._wake_scheduler, takes_turns=takes_turns)
+
+    def _make_statistics(self) -> Statistics:
+        statistics = make_statistics(self._worker, self._is_limited, self.limits.scheduler_lock)
+        if self.host_limits is not None:
+            statistics.host_waits = self.host_limits.arbiter.waits.report
+        return statistics
 
     def _make_host_limits(self) -> HostLimits | None:
         if not self._worker.settings.hosts:
