@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 import heapq
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -159,7 +159,7 @@ class ConcurrencyPolicy:
                 self._on_call_ended(task, run, CallEnded(seen.number, seen.refusal, is_error=True), started_at, now)
             elif seen.number in run.open_calls:  # the limits have counted its answer at the headers
                 service, call = run.open_calls.pop(seen.number)
-                service.count_end(now, now - call.began_at, "", call.open_calls)
+                service.count_end(now, now - call.began_at, "", call.open_calls, call.weight)
         elif isinstance(seen, Connecting):
             run.unanswered += -1 if seen.is_finished else 1
             run.connecting_since = math.inf if seen.is_finished else now
@@ -188,7 +188,7 @@ class ConcurrencyPolicy:
             run.last_refused[service] = False
             service.runs[task.name] += 1
         task.refusals.on_call_started()
-        run.open_calls[seen.number] = service, service.count_start(task.name, now)
+        run.open_calls[seen.number] = service, service.count_start(task.name, now, seen.weight)
 
     def _on_call_ended(self, task: TaskState, run: Observed, seen: CallEnded, started_at: float, now: float) -> None:
         if seen.number not in run.open_calls:
@@ -198,7 +198,8 @@ class ConcurrencyPolicy:
             service.active_at = now
         else:
             del run.open_calls[seen.number]
-            service.count_end(now, now - min(call.began_at, run.connecting_since), seen.refusal, call.open_calls)
+            seconds = now - min(call.began_at, run.connecting_since)
+            service.count_end(now, seconds, seen.refusal, call.open_calls, call.weight)
         run.has_server_error |= seen.is_error
         self._note_failure(task, run, service, seen, now)
         if service in run.last_refused:
@@ -310,7 +311,7 @@ class ConcurrencyPolicy:
     def close_calls(self, task: TaskState, run: Observed, verdict: Verdict, now: float) -> None:
         """Take a run off the load of its services."""
         for service, call in run.open_calls.values():  # it has left a response open, or its child has died
-            service.count_end(now, now - call.began_at, "", call.open_calls)
+            service.count_end(now, now - call.began_at, "", call.open_calls, call.weight)
         task.calling -= bool(run.last_refused)
         if run.last_status and (verdict is Verdict.FAILURE or run.caught or run.has_logged_error or run.has_retried):
             service, status = run.last_status
@@ -408,11 +409,12 @@ class ConcurrencyPolicy:
             limit = max(limit, self._baseline - others)
         return limit, cause, reason
 
-    def services(self, now: float) -> dict[str, dict[str, Any]]:
-        """Describe the busiest hosts, and those that have failed most often in a row."""
+    def services(self, now: float, also: Iterable[str] = ()) -> dict[str, dict[str, Any]]:
+        """Describe the busiest hosts, those that have failed most often in a row, and ``also`` these."""
         called = (each for each in self._services.values() if each.calls)
         busiest = heapq.nlargest(MAX_LISTED, called, key=lambda each: each.activity(now))
-        return {each.host: each.describe(now) for each in busiest + self._worst_first(now)[:MAX_LISTED_FAILING]}
+        listed = [*busiest, *self._worst_first(now)[:MAX_LISTED_FAILING], *map(self._service, also)]
+        return {each.host: each.describe(now) for each in listed}
 
     def failing_hosts(self, now: float) -> dict[str, Any]:
         """Count the hosts whose last call has failed, and describe the worst."""
@@ -428,9 +430,10 @@ class ConcurrencyPolicy:
         return sorted(recent, key=lambda each: -each.failures_in_a_row)
 
     def swallowed(self, now: float) -> dict[str, dict[str, Any]]:
-        """Describe the hosts whose refusals tasks have lately swallowed."""
+        """Describe the hosts that have lately refused calls. Those whose refusals tasks have swallowed matter most."""
         found = [(host, each.swallowed(now)) for host, each in self._services.items() if each.refusals]
-        return dict([(host, row) for host, row in found if row["runs"]][-MAX_LISTED:])
+        refusing = [(host, row) for host, row in found if row["runs"] or row["tasks"]]
+        return dict(sorted(refusing, key=lambda pair: bool(pair[1]["runs"]))[-MAX_LISTED:])
 
     def outages(self, now: float) -> dict[str, dict[str, Any]]:
         """Describe the hosts that refuse every call."""

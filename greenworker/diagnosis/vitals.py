@@ -104,13 +104,13 @@ class Refusals:
 
     refusal: str = ""  # the latest, such as "HTTP 503"
     is_one_of_many: bool = False
-    # If it is down: the calls that it has refused in a row, their tasks, and the key of each task's limits
+    # The calls that it has refused (in a row, if it is down), their tasks, and the key of each task's limits
     calls: int = 0
     tasks: Sequence[str] = ()
     keys: Mapping[str, str | None] = field(default_factory=dict)
     # If tasks swallow its refusals: those runs by task name, and what it has accepted
     runs: Mapping[str, int] = field(default_factory=dict)
-    at_once: int = 0
+    at_once: int | None = 0  # None if it is not known
     per_minute: float = 0.0
     is_occasional: bool = False
     bursts: int | None = None  # 0.9.0 does not count them

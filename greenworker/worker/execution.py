@@ -76,8 +76,10 @@ from greenworker.worker.state_db import StateDB
 
 if TYPE_CHECKING:
     from greenworker.broker.publisher import Publisher
+    from greenworker.scheduling.stats import Statistics
     from greenworker.worker.controller import WorkController
     from greenworker.worker.history_writer import HistoryWriter
+    from greenworker.worker.host_limits import HostLimits
 
 logger = logging.getLogger(__name__)
 
@@ -103,6 +105,7 @@ class Execution:
             worker.backend, worker.timer, worker.settings.guardian.block_after, self._releases.for_coroutines
         )
         self.hub_calls = HubCalls(worker.backend)
+        self.host_limits = self._make_host_limits()
         self.replacer = Replacer(app.publisher)
         self.results = worker.engine.results(app)
         self.broadcasts = open_broadcasts(worker.settings)
@@ -147,7 +150,7 @@ class Execution:
             run_in_slot=self._run_in_slot,
             on_deaths=self._refresh_prefetch,
         )
-        self._statistics = make_statistics(worker, self._is_limited, self.limits.scheduler_lock)
+        self._statistics = self._make_statistics()
         self.database_gate = self._make_database_gate()
         self.children = worker.isolation.make_gate(
             engine=worker.engine,
@@ -155,6 +158,7 @@ class Execution:
             statistics=self._statistics,
             timer=worker.timer,
             send_event=self.events.send,
+            connect_child=None if self.host_limits is None else self.host_limits.arbiter.connect_child,
         )
         runner = HookRunner(worker.timer, self.coroutines, limits=worker.capabilities.limits)
         self._middleware.use(
@@ -195,7 +199,7 @@ class Execution:
         """Install the hooks, also if only children run tasks: they tell which parts of a run's time are known."""
         settings = self._worker.settings.worker
         if settings.observe_calls:
-            registry.observe_calls()
+            registry.observe_calls(by_account=settings.has_auto_concurrency)
         if settings.time_breakdown:
             registry.time_queries()
 
@@ -289,6 +293,8 @@ class Execution:
         if self.fair is not None:
             yield self.fair
         yield from self.limits.limiters
+        if self.host_limits is not None:
+            yield self.host_limits.middleware
         if self.children is not None:
             yield self.children
             yield self.children.examinations
@@ -316,6 +322,19 @@ class Execution:
         is_as_in_celery = worker.baseline.is_prefork_sized or worker.baseline.is_threaded
         takes_turns = not (is_as_in_celery and has_fixed_concurrency(worker.settings))
         return DatabaseGate(self._statistics, worker.clock, self._wake_scheduler, takes_turns=takes_turns)
+
+    def _make_statistics(self) -> Statistics:
+        statistics = make_statistics(self._worker, self._is_limited, self.limits.scheduler_lock)
+        if self.host_limits is not None:
+            statistics.host_waits = self.host_limits.arbiter.waits.report
+        return statistics
+
+    def _make_host_limits(self) -> HostLimits | None:
+        if not self._worker.settings.hosts:
+            return None
+        from greenworker.worker.host_limits import HostLimits  # most workers have none
+
+        return HostLimits(self._worker, self.hub_calls)
 
     def _make_history_writer(self) -> HistoryWriter | None:
         if not has_history(self._worker.settings):
@@ -449,12 +468,12 @@ def ordered_middleware(
     context: StartContext,
     runner: HookRunner,
     releases: Releases,
-    worker_only: Iterable[Middleware] = (),
+    own: Iterable[Middleware] = (),
 ) -> Iterator[Middleware]:
-    """Yield all middleware of a worker or, without ``worker_only``, of a child process, outermost first."""
+    """Yield all middleware of a worker or a child process, outermost first. ``own`` is what only that one has."""
     yield context  # all other middleware may call the project's code
     yield KeysInLog(worker.app)  # before anything logs
-    yield from worker_only
+    yield from own
     for each in project_middleware(worker.app):  # around the signals, which Celery's tracer sends itself
         yield ProjectMiddleware(each, runner)
     yield Signals(worker.clock, lambda: worker.consumer)  # around the hooks, as in Celery
