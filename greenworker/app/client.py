@@ -18,7 +18,8 @@ from typing import Any, Self, Unpack, cast
 
 from greenworker.app.context import CURRENT, worker_context
 from greenworker.app.options import SendOptions, TaskDefaults
-from greenworker.app.project import Project, defining_file
+from greenworker.app.own_service import find_service, require_access, with_servers_of
+from greenworker.app.project import Checkout, Project, defining_file
 from greenworker.app.registry import Registry
 from greenworker.app.remote.control import Control
 from greenworker.app.remote.events import Events
@@ -53,9 +54,11 @@ from greenworker.results.groups import GroupStore
 from greenworker.results.store import ResultReader, ResultStore
 from greenworker.results.watcher import ResultWatcher
 from greenworker.settings.fallback import fallback_warning
-from greenworker.settings.ini import CONFIG_VARIABLE, config_path, is_drop_in
+from greenworker.settings.ini import CONFIG_VARIABLE, base_of, config_path, is_drop_in
+from greenworker.settings.load import load_settings
 from greenworker.settings.model import SERIALIZERS, Settings
 from greenworker.settings.state import has_shared_broker
+from greenworker.settings.table import INSTANCE_VARIABLE
 from greenworker.settings.urls import is_rpc
 
 logger = logging.getLogger(__name__)
@@ -95,7 +98,7 @@ class Client(ABC):
         self._results_url = results
         self._clock = clock or SystemClock()
         self._resources = Resources(self._load)
-        self._defining_file = defining_file(self)
+        self._locate(defining_file(self))
         self._project: tuple[Settings | None, Project | None] = None, None  # cached with the settings it came from
         self._reply_to = str(uuid.uuid4())
         self._templates = MessageTemplates()
@@ -103,10 +106,29 @@ class Client(ABC):
         if settings is not None:
             self._resources.use_settings(settings)
 
+    def _locate(self, file: str | None) -> None:
+        self.checkout = Checkout.of(file) if file else None
+
     def _load(self) -> Settings:
         if file := os.environ.get(CONFIG_VARIABLE):
-            self._warn_of_other_files({config_path(file)})
-        return self._completed(load_app_settings(self._config, self._broker))
+            self._warn_of_other_files({config_path(file), *base_of(config_path(file))})
+        settings = load_app_settings(self._config, self._broker)
+        return self._completed(self._settings_of_service(settings) or settings)
+
+    def _settings_of_service(self, own: Settings) -> Settings | None:
+        """Return the settings of this checkout's installed service, if ``own`` and the code leave the broker open."""
+        if self._names_broker() or self.checkout is None or own.task.always_eager:
+            return None
+        if not (own.origin("broker", "url").is_default and has_shared_broker(own)):
+            return None
+        service = find_service(self.checkout)
+        if service is None:
+            return None
+        require_access(service)
+        return load_settings(config_files=[*filter(None, [self._config]), service])
+
+    def _names_broker(self) -> bool:
+        return self._broker is not None
 
     def _warn_of_other_files(self, files: set[Path]) -> None:
         """Warn unless ``App(config=...)`` is among ``files``, which workers read."""
@@ -147,8 +169,9 @@ class Client(ABC):
         """The identity that separates this App's tasks from other projects'; None if it shares no broker with them."""
         settings = self.settings
         if self._project[0] is not settings:
-            file = self._defining_file
-            self._project = settings, Project(file, self.tasks) if file and has_shared_broker(settings) else None
+            checkout = self.checkout if has_shared_broker(settings) else None
+            project = None if checkout is None else Project(checkout, self.tasks, settings.worker.take_over)
+            self._project = settings, project
         return self._project[1]
 
     def use_settings(self, settings: Settings) -> Settings:
@@ -159,6 +182,8 @@ class Client(ABC):
         self.close()
         lines = (each.where for each in settings.origins.values() if each.kind == "file" and ":" in each.where)
         files = {Path(where.rpartition(":")[0]) for where in lines} or set(map(Path, settings.files))
+        if settings.worker.base_config is not None:
+            files.add(Path(settings.worker.base_config))
         self._warn_of_other_files({file for file in files if not is_drop_in(file)})
         if self._config is not None and not files:
             logger.warning(
@@ -167,6 +192,9 @@ class Client(ABC):
                 str(self._config),
                 self._config,
             )
+        is_service = INSTANCE_VARIABLE in os.environ  # a unit that was installed by hand keeps its own broker
+        if not is_service and (service := self._settings_of_service(settings)):
+            settings = with_servers_of(service, settings)
         self._resources.use_settings(self._completed(settings))
         return self.settings
 
@@ -499,9 +527,8 @@ class Client(ABC):
             limits=limits,
         )
         project = self.project
-        claim = None if project is None else project.claim(message.task)
-        if claim is not None:
-            envelope = replace(envelope, headers={**envelope.headers, CLAIM_HEADER: claim})
+        if project is not None:
+            envelope = replace(envelope, headers={**envelope.headers, CLAIM_HEADER: project.claim(message.task)})
         signed = sign(envelope, settings.security.keys)
         check_headers(message.task, signed, limits)
         return signed

@@ -10,47 +10,60 @@ import inspect
 import os
 import re
 import sys
-import zlib
-from pathlib import Path
 from types import CodeType
 from typing import Any
 
 from greenworker.app.registry import Registry
-from greenworker.protocol.claims import NO_CODE, ProjectClaim
+from greenworker.base.records import record
+from greenworker.base.releases import through_current
+from greenworker.protocol.claims import BY_NAME, HAS_CODE, NO_CODE, ProjectClaim
 
-INSTALLED = {"site-packages", "dist-packages"}
 # Matches a release directory: shop-1.4.2, 20260314120000, v2, release-7. Any directory inside RELEASES is one too.
 _RELEASE = re.compile(r"(?P<of>.*[-_])?(v\d+|v?\d+(\.\d+)+|\d{8,}([-_T]\d+)*)|(release|build|deploy)[-_.]?\d+")
-RELEASES = {"releases", "versions", "builds", "deployments"}
+RELEASES = "releases"
 ANY = "*"
+
+
+@record
+class Checkout:
+    """The real ``path`` of the file that creates an App, and the ``name`` that it shares with its other releases."""
+
+    path: str
+    name: str
+
+    @classmethod
+    def of(cls, file: str) -> Checkout:
+        """Call this when the file is imported, because a deploy may switch the link ``current`` afterwards."""
+        path = os.path.realpath(file)
+        name = project_name(path)
+        return cls(path, through_current(path) if name == path else name)
 
 
 class Project:
     """Implements broker/source.ProjectInfo."""
 
-    def __init__(self, file: str, tasks: Registry[Any]) -> None:
-        """``file`` is the file that creates the App."""
-        path = os.path.realpath(file)
-        self.name = project_name(path)
-        self.is_installed = not INSTALLED.isdisjoint(Path(path).parts)
+    def __init__(self, checkout: Checkout, tasks: Registry[Any], take_over: str | None = None) -> None:
+        self.name = checkout.name
         self.tasks = tasks
-        self._codes: dict[str, str] = {}
+        self._path = checkout.path
+        self._take_over = take_over
+        self._claims: dict[str, str] = {}
 
-    def code_of(self, task: str) -> str:
-        """Return a digest of the file that defines the task, or NO_CODE if the function is a stub or has no file."""
-        if task not in self._codes:
-            self._codes[task] = _digest(self.tasks[task].run)
-        return self._codes[task]
+    def owns(self, name: str) -> bool:
+        """Return whether the project that a message names is this one."""
+        if name in (self.name, self._take_over):
+            return True
+        prefixes = [part.removesuffix(ANY) if part.endswith(ANY) else f"{part}/" for part in name.split("/")]
+        parts = [f"{part}/" for part in self._path.split("/")]
+        return len(parts) == len(prefixes) and all(map(str.startswith, parts, prefixes))
 
-    def claim(self, task: str) -> str | None:
-        """Return the claim header for a message of ``task``, or None if any project may run it.
-
-        That is the case if the task is sent only by name, or if the project is installed as a package: the same project
-        may then exist elsewhere too, and a package's task names do not clash with others.
-        """
-        if self.is_installed or task not in self.tasks:
-            return None
-        return str(ProjectClaim(self.name, self.code_of(task)))
+    def claim(self, task: str) -> str:
+        """Return the claim header for a message of ``task``."""
+        if task not in self.tasks:
+            return str(ProjectClaim(self.name, BY_NAME))
+        if task not in self._claims:
+            self._claims[task] = str(ProjectClaim(self.name, NO_CODE if _is_stub(self.tasks[task].run) else HAS_CODE))
+        return self._claims[task]
 
 
 def project_name(path: str) -> str:
@@ -58,7 +71,7 @@ def project_name(path: str) -> str:
     parts = path.split("/")
     for number, part in enumerate(parts[:-1]):
         found = _RELEASE.fullmatch(part)
-        if number and parts[number - 1] in RELEASES:
+        if number and parts[number - 1] == RELEASES:
             parts[number] = ANY
         elif found is not None:
             parts[number] = f"{found['of'] or ''}{ANY}"
@@ -83,15 +96,9 @@ def _is_utf8(path: str) -> bool:
     return True
 
 
-def _digest(function: Any) -> str:
-    function = inspect.unwrap(function)
-    code = getattr(function, "__code__", None)
-    if code is None or _shape(code) in _STUB_SHAPES:
-        return NO_CODE
-    try:
-        return f"{zlib.crc32(Path(function.__globals__['__file__']).read_bytes()):08x}"
-    except (KeyError, OSError):  # defined interactively, or in an archive
-        return NO_CODE
+def _is_stub(function: Any) -> bool:
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    return code is not None and _shape(code) in _STUB_SHAPES
 
 
 # --- stub bodies, used by clients that declare a task only to send it with its name and options -------------------

@@ -31,18 +31,16 @@ AMPLE_BYTES = 512 * 1024 * 1024
 class ProjectInfo(Protocol):
     """The project whose tasks a worker runs.
 
-    ``name`` is the same in all its processes, and ``tasks`` holds the task names. ``is_installed`` means that the
-    project is an installed package, so other copies of it may exist.
+    ``name`` is the same in all its processes, and ``tasks`` holds the task names.
     """
 
     name: str
-    is_installed: bool
 
     @property
     def tasks(self) -> Collection[str]: ...
 
-    def code_of(self, task: str) -> str:
-        """Return a digest of the task's code (see protocol/claims.py)."""
+    def owns(self, name: str) -> bool:
+        """Return whether the project that a message names is this one, which may have had another name."""
 
 
 @record

@@ -15,6 +15,7 @@ from typing import Any, cast
 
 from greenworker.app.app import App
 from greenworker.app.loader import is_django_settings, load_app
+from greenworker.app.send.routes import configured_route
 from greenworker.base.platforms import IS_LINUX
 from greenworker.cli.django_project import django_app, settings_module, uses_django_tasks
 from greenworker.cli.output import warn, warn_about_settings
@@ -25,6 +26,7 @@ from greenworker.settings.model import Settings, SettingsWarning
 from greenworker.settings.overridden import dropped_queues
 from greenworker.settings.worker import WorkerSettings
 
+DJANGO_QUEUE = "default"
 OLDEST_DJANGO = (4, 1)  # added connections.all(initialized_only=True)
 # The settings listed in the help of commands that talk to running nodes
 SHOWN = ("worker.app", "broker.accept", *BROKER_SETTINGS)
@@ -157,6 +159,24 @@ def default_queue_warnings(app: App) -> Iterable[SettingsWarning]:
 
         queues = default_queues(_celery(app))
     return dropped_queues(queues, app.settings.covered_queues, "the app's default queues")
+
+
+def default_queue_in_use(app: App) -> str | None:
+    """Return the queue of the tasks that name none, or None if there are no such tasks or a router decides."""
+    celery = _celery(app)
+    if celery is not None:
+        from greenworker.celery_compat.config.queues import default_queue_if_used  # imports Celery
+
+        return default_queue_if_used(celery)
+    is_django = hasattr(app, "joined_database")
+    if app.router is not None and not is_django:
+        return None
+    default = DJANGO_QUEUE if is_django else app.settings.task.default_queue
+    for task in app.tasks.values():
+        queue = configured_route(app.settings.routes, task.name).get("queue") or task.queue or default
+        if queue == default and not task.name.startswith("celery."):
+            return default
+    return None
 
 
 def project_lines(app: App, settings: Settings) -> Iterable[str]:

@@ -43,7 +43,7 @@ class DjangoApp(App):
             check_database(database, options)
         package = os.environ.get(DJANGO_SETTINGS, "django").partition(".")[0]
         super().__init__(package, router=self._route, set_as_current=False, **options)
-        self._defining_file = getattr(sys.modules.get(package), "__file__", None)  # see app/project.py
+        self._locate(getattr(sys.modules.get(package), "__file__", None))  # see app/project.py
         self._queues = queues
         self._warned = False
         self._files_lock = threading.Lock()
@@ -90,6 +90,9 @@ class DjangoApp(App):
             if self._broker_with_files != broker:
                 create_embedded_files(self)
                 self._broker_with_files = broker
+
+    def _names_broker(self) -> bool:
+        return self._database is not None or super()._names_broker()
 
     def _completed(self, settings: Settings) -> Settings:
         """Consume the project's queues, and keep results in a broker that can, unless the settings say otherwise."""

@@ -1,6 +1,7 @@
 """The header that names a task's project, for brokers that several projects share.
 
-Its value is ``CODE PROJECT``: a digest of the task's code as the sender knows it, and the project's name.
+Its value is ``CODE PROJECT``: what the sender knows of the task, and the project's name. Any CODE but the two that
+say otherwise means that the sender has the task's code.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ from typing import Any
 from greenworker.base.records import record
 
 CLAIM_HEADER = "x-greenworker-project"
-NO_CODE = "-"  # the sender has only the task's name and arguments, not its code
+HAS_CODE = "+"
+NO_CODE = "-"  # the sender only declares the task, with an empty function
+BY_NAME = "?"  # the sender has only the task's name
 MAX_CLAIM_BYTES = 5_000  # a path can be up to 4,096 bytes long
 
 
@@ -21,6 +24,10 @@ class ProjectClaim:
 
     project: str
     code: str
+
+    @property
+    def has_code(self) -> bool:
+        return self.code not in (NO_CODE, BY_NAME)
 
     def __str__(self) -> str:
         return f"{self.code} {self.project}"

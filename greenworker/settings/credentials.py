@@ -19,7 +19,7 @@ DIRECTORY_VARIABLE = "CREDENTIALS_DIRECTORY"
 
 
 class NoCredentialsError(SettingsError):
-    """A setting names a credential, but this process runs outside the unit that has it."""
+    """Only the service can reach the broker: it has the credential that a setting names, or may read the settings."""
 
 
 def with_password(settings: Settings, environ: Mapping[str, str]) -> Settings:

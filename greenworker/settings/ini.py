@@ -19,6 +19,7 @@ from greenworker.base.records import record
 
 CONFIG_FLAGS = ("-C", "--config")
 CONFIG_VARIABLE = "GREENWORKER_CONFIG"
+BASE_CONFIG = ("worker", "base_config")
 DROP_IN_DIRECTORY = "conf.d"  # for all files beside it
 OWN_DROP_INS = ".d"  # appended to a file's name, for the directory that belongs to that file alone
 SERVICE_DIRECTORY = Path("/etc/greenworker")  # has the files of the systemd services
@@ -63,8 +64,9 @@ def read_files(named: Sequence[str | os.PathLike[str]], environ: Mapping[str, st
 
     Each file is followed by the ``*.ini`` files in the ``conf.d`` directory next to it, and then by those in its own
     ``FILE.d``, each sorted by name. If several files share a directory, ``conf.d`` follows only the last of them.
+    A file's ``[worker] base_config`` precedes it, and cannot have a base of its own.
     """
-    paths = config_paths(named, environ)
+    paths = [each for path in config_paths(named, environ) for each in (*base_of(path), path)]
     sources: list[SourceFile] = []
     for index, path in enumerate(paths):
         sources.append(_read_ini_file(path))
@@ -73,6 +75,12 @@ def read_files(named: Sequence[str | os.PathLike[str]], environ: Mapping[str, st
         if sources[-1].text is not None:
             sources.extend(_read_drop_ins(Path(f"{path}{OWN_DROP_INS}")))
     return tuple(sources)
+
+
+def base_of(path: Path) -> list[Path]:
+    """Return the file that an INI file names in ``[worker] base_config``, if any."""
+    entries = read_ini(read_file(path).text or "").entries
+    return [Path(each.value) for each in entries if (each.section, each.key) == BASE_CONFIG and each.value]
 
 
 def is_drop_in(path: Path) -> bool:
@@ -92,7 +100,7 @@ def _read_drop_ins(directory: Path) -> list[SourceFile]:
 
 
 def _read_ini_file(path: Path) -> SourceFile:
-    named_by = "-C/--config or GREENWORKER_CONFIG, or the app's config option"
+    named_by = "-C/--config or GREENWORKER_CONFIG, [worker] base_config or the app's config option"
     is_name = len(path.parts) == 1 and not path.suffix
     if is_name and (services := sorted(file.stem for file in SERVICE_DIRECTORY.glob("*.ini"))):
         named_by += f". The services in {SERVICE_DIRECTORY} are {', '.join(services)}"

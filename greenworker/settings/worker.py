@@ -100,6 +100,16 @@ class WorkerSettings:
         "A file of NAME=VALUE lines, which the worker, each reload and every other command add to their environment. "
         "Its values override the variables that are already set. See docs/how-to/configuration.md.",
     )
+    base_config: str | None = optional(
+        Text("FILE", "an absolute file path", _ABSOLUTE_PATH),
+        "Another INI file, which is read before the one that names it. For a project whose code names an INI file, "
+        "service install puts that file here.",
+    )
+    take_over: str | None = optional(
+        Text("PATH", "the absolute path that the worker's log names", _ABSOLUTE_PATH),
+        "On the default embedded broker, also run the tasks that the project has sent from this other place, such as "
+        "before it was moved. The worker's log names the value.",
+    )
     user: str | None = optional(
         one_word("USER", "the name or id of a user"),
         "If root starts the worker or another command, it becomes this user before it imports the project or creates "

@@ -127,6 +127,13 @@ class Container:
         self.write("/etc/systemd/system/greenworker@.service", (units / "greenworker@.service").read_text())
         self.write("/usr/lib/sysusers.d/greenworker.conf", (units / "greenworker.sysusers.conf").read_text())
 
+    def run_with_projects(self, script: Path) -> str:
+        """Boot with the package, ``helpers.sh`` and the sample projects, and return what ``script`` has printed."""
+        self.create_environment(PREFIX)
+        self.copy(script.parent / "projects", "/projects")
+        self.write("/helpers.sh", (script.parent / "helpers.sh").read_text())
+        return self.boot(script.read_text(), [], 900.0)
+
     def boot(self, script: str, units: Sequence[str], timeout: float) -> str:
         """Boot, run ``script`` (bash, as root), shut down; returns what it printed.
 

@@ -123,10 +123,9 @@ systemctl stop greenworker@old
 install -d -o bob /srv/own
 cp /opt/shop/shop.py /srv/own && chmod 644 /srv/own/shop.py
 cd /srv/own
-echo "embedded: $(shown greenworker service install own -A shop --broker-file-group www-data) $(grep -c GREENWORKER_CONFIG /last)"
+echo "embedded: $(shown greenworker service install own -A shop --broker-file-group www-data) $(grep -c "tasks reach the service" /last)"
 systemctl restart greenworker@own
 echo "sent by a member: $(runuser -u alice -- /opt/greenworker/bin/greenworker call -C own shop.add 2 2 --wait 2>&1 | tail -n 1)"
-echo "a sender without the file: $(runuser -u bob -- env HOME=/srv/own /opt/greenworker/bin/python -c 'import shop; shop.app.settings' 2>&1 | grep -c 'set GREENWORKER_CONFIG=/etc/greenworker/own.ini')"
 
 # Another user, by an edit
 cd /srv/old && chmod 777 . && chmod 666 shop.log

@@ -27,7 +27,7 @@ ODD="it's \"$HOME\" at 100% #1 \n"
 """
 TWO_NODES = """
 CELERYD_NODES="w1 w2"
-CELERYD_OPTS="-c:w1 1 -Q:w1 w1 -Q:w2 exports"
+CELERYD_OPTS="-c:w1 1 -Q:w1 w1,celery -Q:w2 exports"
 CELERY_APP=probes
 SHOP_BROKER=redis://127.0.0.1:7391/2
 """
@@ -170,4 +170,3 @@ def test_celerys_documented_unit_becomes_a_service(told: dict[str, str]) -> None
 def test_members_of_file_group_can_send_to_the_embedded_broker(told: dict[str, str]) -> None:
     assert told["embedded"] == "0 1"
     assert told["sent by a member"] == "4"
-    assert told["a sender without the file"] == "1"

@@ -3,15 +3,12 @@
 Projects without broker settings share the user's embedded broker, so a worker also receives other projects' messages.
 It moves each to a "side queue" that only that project's workers consume.
 
-One file for each project would not work: there is no sure way to tell whether two paths are two projects, or the same
-one twice (a release, a copy, a web process elsewhere). With separate files, a wrong guess would strand tasks where no
-worker looks, and commands that name no project would have to guess too. Here a wrong guess only costs time. The rules:
+With one file for each project, commands that name no project would have to guess the file. The rules:
 
 * A message is always on exactly one queue. Moving it updates its row in one transaction.
-* Only two kinds are moved: those for a task that another project has and this one lacks, and those tagged as another
-  project's (protocol/claims.py) although this one has a task of the same name.
-* The latter wait only for a project that had a worker within the last day. A project that never had one gets a few
-  minutes to start it, unless the code is identical. After that, any worker with a task of that name runs it.
+* A message whose sender has the task's code (protocol/claims.py) is run only by the sender's project, however long it
+  has to wait. Two checkouts with the same code may have different databases.
+* Any other message goes to a project that has the task, and to the sender's own if that is one of them.
 * A task that no project has is rejected at once, as on every broker: its name is a typo.
 """
 
@@ -19,6 +16,7 @@ from __future__ import annotations
 
 import logging
 import os
+import shlex
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -31,20 +29,19 @@ from greenworker.broker.source import ProjectInfo
 from greenworker.broker.sql.store import ClaimedMessage
 from greenworker.broker.sqlite.database import CHUNK
 from greenworker.broker.sqlite.store import AFTER_SIDE, SIDE, QueueStore, Transaction, side_queue
-from greenworker.protocol.claims import CLAIM_HEADER, NO_CODE, ProjectClaim, read_claim
+from greenworker.protocol.claims import BY_NAME, CLAIM_HEADER, NO_CODE, ProjectClaim, read_claim
 
 logger = logging.getLogger(__name__)
 
 REFRESH_INTERVAL = 30.0  # seconds between checks of the side queues
 INACTIVE_AFTER = units.DAY  # a project without workers for longer than this counts as moved or deleted
-FIRST_WORKER_TIMEOUT = 5 * units.MINUTE  # for a project's first worker to start
 
 # Created when a worker opens the file, so that older files get them too.
 TABLES = (
     """CREATE TABLE IF NOT EXISTS projects (
         name TEXT PRIMARY KEY,
         has_workers INTEGER NOT NULL,      -- 0: only known from the tags of messages
-        awaited_until REAL NOT NULL        -- Unix time until which other projects leave its tasks alone
+        awaited_until REAL NOT NULL        -- Unix time until which it gets the tasks that are sent by name
     ) WITHOUT ROWID""",
     """CREATE TABLE IF NOT EXISTS project_tasks (
         task TEXT NOT NULL,
@@ -79,6 +76,7 @@ class ProjectRouter:
         self._store = store
         self._own = own
         self._own_claim = f" {own.name}"  # the suffix of our own project's tags
+        self._own_names = [own.name]  # and those from before a deploy or a move, whose side queues have messages
         self._next_at = 0.0  # monotonic
         self._logged: set[str] = set()
 
@@ -90,6 +88,11 @@ class ProjectRouter:
                 tx.execute(statement)
             self._mark_alive(tx)
             tx.executemany("INSERT OR IGNORE INTO project_tasks VALUES (?, ?)", tasks)
+        self._find_own_names()
+
+    def _find_own_names(self) -> None:
+        names = (name for (name,) in self._store.read("SELECT DISTINCT project FROM put_aside"))
+        self._own_names = list(dict.fromkeys([self._own.name, *filter(self._own.owns, names)]))
 
     def _mark_alive(self, tx: Transaction) -> None:
         tx.execute("INSERT OR REPLACE INTO projects VALUES (?, 1, ?)", (self._own.name, time.time() + INACTIVE_AFTER))
@@ -109,45 +112,34 @@ class ProjectRouter:
         Raise BrokerError if the file cannot be read.
         """
         task, claim = headers["task"], read_claim(headers)
-        if claim is not None and claim.project != self._own.name and _is_gone(claim.project):
-            claim = None
-        project = self._tagged_owner(task, claim) if task in self._own.tasks else self._owner(task, claim)
-        return None if project is None else ForeignMessage(row, task, NO_CODE if claim is None else claim.code, project)
-
-    def _tagged_owner(self, task: str, claim: ProjectClaim | None) -> str | None:
-        """Return the project that must run a task which we also have, or None to run it here."""
-        if claim is None or claim.project == self._own.name:
-            return None
-        known = self._store.read("SELECT has_workers, awaited_until FROM projects WHERE name = ?", (claim.project,))
-        has_workers, awaited_until = known[0] if known else (False, time.time() + FIRST_WORKER_TIMEOUT)
-        return claim.project if self._defers_to(task, claim.code, has_workers, awaited_until) else None
-
-    def _defers_to(self, task: str, code: str, has_workers: bool, awaited_until: float) -> bool:
-        """Return whether a task that we also have is left to another project, given the state of its workers."""
-        if self._own.is_installed or awaited_until <= time.time():
-            return False
-        return has_workers or code not in {NO_CODE, self._own.code_of(task)}
+        project = self._owner(task, claim)
+        return None if project is None else ForeignMessage(row, task, BY_NAME if claim is None else claim.code, project)
 
     def _owner(self, task: str, claim: ProjectClaim | None) -> str | None:
-        """Return the project that has a task which we lack, or None."""
-        own, claimed = self._own.name, "" if claim is None else claim.project
-        if claimed == own:
-            return None
+        """Return the other project that is to run a message, or None."""
+        if claim is not None and claim.has_code:
+            return None if self._own.owns(claim.project) else claim.project
+        sender = "" if claim is None or self._own.owns(claim.project) else claim.project
         rows = self._store.read(
-            "SELECT name FROM project_tasks JOIN projects ON name = project WHERE task = ? AND awaited_until > ?"
-            " ORDER BY name = ? DESC, awaited_until DESC LIMIT 20",
-            (task, time.time(), claimed),
+            "SELECT name FROM project_tasks JOIN projects ON name = project WHERE task = ?"
+            " AND (awaited_until > ? OR name = ?) ORDER BY name = ? DESC, awaited_until DESC LIMIT 20",
+            (task, time.time(), sender, sender),
         )
         names = [name for (name,) in rows]
-        if own in names:
+        if sender in names:
+            return sender
+        if task in self._own.tasks:
+            return None
+        if self._own.name in names:
             # An earlier release of ours had it. Two stale entries would make a message bounce between projects.
             with self._store.transaction() as tx:
-                tx.execute("DELETE FROM project_tasks WHERE task = ? AND project = ?", (task, own))
-        return next((name for name in names if name != own and not _is_gone(name)), claimed or None)
+                tx.execute("DELETE FROM project_tasks WHERE task = ? AND project = ?", (task, self._own.name))
+        others = (name for name in names if not self._own.owns(name) and not _is_gone(name))
+        is_declared = claim is not None and claim.code == NO_CODE  # so its worker may be yet to start
+        return next(others, sender if sender and is_declared else None)
 
     def move_to_side_queues(self, messages: Sequence[ForeignMessage]) -> None:
         """Move messages to their projects' side queues. The caller must then wake the consumers."""
-        awaited_until = time.time() + FIRST_WORKER_TIMEOUT
         with self._store.transaction() as tx:
             for each in messages:
                 row, name = each.row, side_queue(each.row.queue, each.project)
@@ -160,20 +152,33 @@ class ProjectRouter:
                     "INSERT OR IGNORE INTO put_aside VALUES (?, ?, ?, ?)",
                     (each.project, row.queue, each.task, each.code),
                 )
-                tx.execute("INSERT OR IGNORE INTO projects VALUES (?, 0, ?)", (each.project, awaited_until))
-        for project in {each.project for each in messages} - self._logged:
-            self._logged.add(project)
-            logger.info(
-                "Leaving the tasks of another project on this embedded broker to its own workers: %s. If that is "
-                "this project at another path, set [worker] state_directory for all its processes",
-                project,
-            )
+                tx.execute("INSERT OR IGNORE INTO projects VALUES (?, 0, 0)", (each.project,))
+        for each in messages:
+            self._report(each.project, each.task)
+
+    def _report(self, project: str, task: str) -> None:
+        """Log once for each project that its tasks are left alone, and warn if they seem to wait for this one."""
+        if project in self._logged:
+            return
+        self._logged.add(project)
+        is_served = self._store.read(
+            "SELECT 1 FROM projects WHERE name = ? AND has_workers AND awaited_until > ?", (project, time.time())
+        )
+        is_stranded = task in self._own.tasks and (_is_gone(project) or not is_served)
+        logger.log(
+            logging.WARNING if is_stranded else logging.INFO,
+            "Leaving the tasks of another project on this embedded broker, such as %s, to its own workers: %s. If that "
+            "is this project, which has moved, start the worker with --worker-take-over %s",
+            task,
+            project,
+            shlex.quote(project),
+        )
 
     # --- side queues ------------------------------------------------------------------------------------------------
 
     def side_queues(self, queues: Iterable[str]) -> dict[str, str]:
-        """Return our side queue for each of ``queues``, mapped to that queue."""
-        return {side_queue(queue, self._own.name): queue for queue in queues}
+        """Return our side queues for each of ``queues``, mapped to that queue."""
+        return {side_queue(queue, name): queue for queue in queues for name in self._own_names}
 
     def refresh(self, queues: Sequence[str]) -> bool:
         """If it is due, record that this project is alive, and reclaim messages that others will not run.
@@ -185,39 +190,42 @@ class ProjectRouter:
         self._next_at = time.monotonic() + REFRESH_INTERVAL
         with self._store.transaction() as tx:
             self._mark_alive(tx)
-        for project, queue in self._abandoned(queues):
-            if self._reclaim(project, queue):
-                self._next_at = 0.0  # there may be another chunk
-                return True
-        return False
+        self._find_own_names()
+        has_moved = False
+        for project, queue, task, code in self._store.read("SELECT project, queue, task, code FROM put_aside"):
+            if queue not in queues or project in self._own_names or not self._has_messages(project, queue):
+                continue
+            is_unserved = task in self._own.tasks or _is_gone(project)
+            if is_unserved and self._is_released(project, task, code):
+                self._reclaim(project, queue)
+                has_moved = True
+            elif task in self._own.tasks:
+                self._report(project, task)
+        return has_moved
 
-    def _abandoned(self, queues: Sequence[str]) -> set[tuple[str, str]]:
-        """Return the project and queue of messages that should no longer wait for their project."""
-        rows = self._store.read(
-            "SELECT project, queue, task, code, has_workers, awaited_until"
-            " FROM put_aside JOIN projects ON name = project WHERE project <> ?",
-            (self._own.name,),
-        )
-        gone = {project: _is_gone(project) for project, *_ in rows}
-        return {
-            (project, queue)
-            for project, queue, task, code, *state in rows
-            if queue in queues
-            and (gone[project] or (task in self._own.tasks and not self._defers_to(task, code, *state)))
-        }
+    def _has_messages(self, project: str, queue: str) -> bool:
+        return bool(self._store.read("SELECT 1 FROM messages WHERE queue = ? LIMIT 1", (side_queue(queue, project),)))
 
-    def _reclaim(self, project: str, queue: str) -> int:
-        with self._store.transaction() as tx:
-            taken = tx.execute(
-                "UPDATE messages SET queue = ? WHERE id IN (SELECT id FROM messages WHERE queue = ? AND owner IS NULL"
-                " AND visible_at IS NULL LIMIT ?)",
-                (queue, side_queue(queue, project), CHUNK),
-            ).rowcount
-            if not taken:
-                tx.execute("DELETE FROM put_aside WHERE project = ? AND queue = ?", (project, queue))
-                if _is_gone(project):
-                    tx.execute("DELETE FROM project_tasks WHERE project = ?", (project,))
-        return taken
+    def _is_released(self, project: str, task: str, code: str) -> bool:
+        """Return whether a message that was put aside without its code has no reason to wait for that project."""
+        if ProjectClaim(project, code).has_code:
+            return False
+        is_theirs = self._store.read("SELECT 1 FROM project_tasks WHERE task = ? AND project = ?", (task, project))
+        return not is_theirs or _is_gone(project)
+
+    def _reclaim(self, project: str, queue: str) -> None:
+        """Move a side queue back, and forget why. Messages that must still wait are then put aside again."""
+        taken = CHUNK
+        while taken == CHUNK:
+            with self._store.transaction() as tx:
+                taken = tx.execute(
+                    "UPDATE messages SET queue = ? WHERE id IN (SELECT id FROM messages WHERE queue = ?"
+                    " AND owner IS NULL AND visible_at IS NULL LIMIT ?)",
+                    (queue, side_queue(queue, project), CHUNK),
+                ).rowcount
+                if taken < CHUNK:
+                    tx.execute("DELETE FROM put_aside WHERE project = ? AND queue = ?", (project, queue))
+            yield_to_hub()  # release the write lock to other processes, and yield
 
 
 def reclaim_side_queues(store: QueueStore, queue: str) -> None:

@@ -78,15 +78,21 @@ def default_queues(celery: Any) -> list[str]:
     if celery.conf.task_queues:
         queues = celery.amqp.Queues(celery.conf.task_queues)  # amqp.queues also has those of -Q and of routes
         return [queue.alias or queue.name for queue in queues.values()]
+    default = default_queue_if_used(celery)
+    return [] if default is None else [default]
+
+
+def default_queue_if_used(celery: Any) -> str | None:
+    """Return the default queue if a task is known to go there."""
     if not all(isinstance(router, MapRoute) for router in celery.amqp.routes):
-        return []  # a router function needs the arguments of a call
-    default = celery.conf.task_default_queue
+        return None  # a router function needs the arguments of a call
+    default: str = celery.conf.task_default_queue
     for name, task in celery.tasks.items():
         routed: Mapping[str, Any] = next(filter(None, (router(name) for router in celery.amqp.routes)), {})
         queue = getattr(task, "queue", None) or routed.get("queue") or default
         if getattr(queue, "name", queue) == default and not name.startswith("celery."):
-            return [default]
-    return []
+            return default
+    return None
 
 
 def queue_spec(celery: Any, settings: Settings, name: str) -> QueueSpec:

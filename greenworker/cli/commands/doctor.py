@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import getpass
+import os
 import shlex
 import time
 from collections.abc import Iterator, Sequence
@@ -24,6 +25,7 @@ from greenworker.cli.output import one_line
 from greenworker.cli.project import client_app, default_queue_warnings
 from greenworker.cli.remote import print_json
 from greenworker.cli.section_warnings import unmatched_sections
+from greenworker.cli.senders import check_senders
 from greenworker.cli.terminal import Console
 from greenworker.control.checkup import mask_arguments
 from greenworker.diagnosis.model import LEVELS, OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
@@ -68,10 +70,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(namespace: argparse.Namespace) -> int:
     """Run the checks, and print the findings with the worst last, where a terminal shows them."""
+    environ = dict(os.environ)  # the project's import may change it
     app = client_app("doctor", namespace, always_import=True)
     flags = _own_flags(namespace)
     found, findings = _examine(app, namespace)
     findings = [_for_report(each, flags) for each in findings]
+    findings += check_senders(app.settings, found.nodes, environ, namespace.timeout)
     findings.sort(key=lambda finding: LEVELS.index(finding.level))
     tasks = summarize_tasks(found)
     proposals = next_step.propose(found, tasks, findings)

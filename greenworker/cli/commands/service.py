@@ -6,11 +6,12 @@ import argparse
 import os
 import re
 import shlex
+import sys
 from pathlib import Path
 
 from greenworker.base.units import MINUTE, format_duration
 from greenworker.cli.celery_flags import add_celery_flags
-from greenworker.cli.installer import celery_unit, files, processes, steps, texts
+from greenworker.cli.installer import agreement, celery_unit, files, processes, steps, texts
 from greenworker.cli.installer.files import ServiceFile
 from greenworker.cli.installer.plan import STATE_DIRECTORY, ServicePlan, absolute
 from greenworker.cli.output import print_stderr
@@ -18,7 +19,7 @@ from greenworker.cli.values import duration
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, SettingsError, UsageError
 from greenworker.settings.command_line import add_arguments, config_files, flag_values
 from greenworker.settings.environment_file import read_variables
-from greenworker.settings.ini import CONFIG_VARIABLE, read_file, read_files
+from greenworker.settings.ini import read_file, read_files
 from greenworker.settings.sources import from_overrides
 
 SUMMARY = "Install a project's worker as a systemd service, or uninstall it."
@@ -26,15 +27,16 @@ DESCRIPTION = """\
 Run "service install NAME" with sudo in the project's directory, and add the worker's flags. It installs the service
 greenworker@NAME, starts it, and enables it at boot. The service uses this virtual environment and this directory, and
 runs as the directory's owner. The flags go into /etc/greenworker/NAME.ini, which other commands read with -C NAME.
+At the end, it checks that the tasks which the project sends reach the service.
 
 A second run adds its flags to the earlier ones, and reloads the service. It never replaces an edited file.
 
 "service uninstall NAME" stops and removes the service. It keeps the settings and the state."""
 EPILOG = """\
 exit codes:
-   0  the worker takes tasks
+   0  the worker takes the project's tasks
   64  usage error
-  69  the service is installed, but does not take tasks yet
+  69  the service is installed, but the project's tasks do not reach it yet
   70  the project or the service failed to start
   78  invalid settings
 
@@ -99,8 +101,11 @@ def run(namespace: argparse.Namespace) -> int:
     changed = [file for file in to_write if files.present_text(file.path) != file.text]
     summary = steps.write_and_check(plan, changed, namespace.wait)
     code = steps.apply(plan, changed, namespace.wait)
+    if code == EXIT_OK:
+        sys.stdout.flush()
+        code = agreement.prove(plan, namespace.wait)
     if code != EXIT_SOFTWARE:
-        _print_next_steps(plan, summary, namespace.unit)
+        _print_next_steps(plan, summary, namespace.unit if code == EXIT_OK else None)
     return code
 
 
@@ -114,12 +119,19 @@ def _plan(namespace: argparse.Namespace) -> ServicePlan:
     plan.add_flags(namespace)
     if plan.ini_file.exists():
         _add_present_files(plan)
-    if files.is_edited(plan.ini_file):
+    is_edited = files.is_edited(plan.ini_file)
+    if not is_edited:
+        plan.choose_user()
+    view = None if namespace.dry_run else agreement.ask_project(plan, namespace.wait)
+    if view is not None:
+        agreement.add_project(plan, view)
+    if is_edited:
         return plan
-    plan.choose_user()
     if namespace.unit is not None:
         celery_unit.add_project_queues(plan, namespace.wait)
-    plan.add_defaults()
+    if not plan.ini_file.exists():
+        plan.add_defaults(view.config_sections if view else (), view.config_keys if view else ())
+    plan.check_settings()
     return plan
 
 
@@ -127,7 +139,9 @@ def _add_present_files(plan: ServicePlan) -> None:
     """Keep the settings that no flag changes. An edited INI file stays whole, and the unit has to agree with it."""
     present = ServicePlan(plan.name)
     is_edited = files.is_edited(plan.ini_file)
-    present.add_files(read_files([plan.ini_file], {}) if is_edited else [read_file(plan.ini_file)])
+    sources = read_files([plan.ini_file], {}) if is_edited else [read_file(plan.ini_file)]
+    own = (each for each in sources if each.path.is_relative_to(plan.ini_file.parent))  # root trusts no base_config
+    present.add_files(own)
     _require_same_project(plan, present)
     plan.previous_user = files.installed_user(plan)
     if not is_edited:
@@ -195,10 +209,10 @@ def _print_next_steps(plan: ServicePlan, summary: str, old_unit: str | None) -> 
     if old_unit is not None:
         commands["Stop Celery's worker"] = f"sudo systemctl disable --now {shlex.quote(Path(old_unit).name)}"
     print("", *(f"  {purpose + ':':<28}{command}" for purpose, command in commands.items()), sep="\n")
-    if re.search(rf"broker +sqlite:/+{STATE_DIRECTORY}", summary):
+    if re.search(rf"broker +sqlite:/+{STATE_DIRECTORY}", summary) and not plan.file_group:
         print(
-            "\nThe service has an embedded broker of its own. Programs that send tasks find it only if they run with\n"
-            f"{CONFIG_VARIABLE}={plan.ini_file}, as {plan.account.pw_name} or as a member of [broker] file_group."
+            f"\nOnly {plan.account.pw_name} can send tasks to this service's embedded broker. If your web server runs "
+            "as another user,\nrun this command again with its group, as in --broker-file-group www-data."
         )
 
 

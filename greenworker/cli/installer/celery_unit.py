@@ -11,6 +11,7 @@ from pathlib import Path
 from greenworker.cli.celery_flags import add_celery_flags
 from greenworker.cli.installer.plan import ServicePlan
 from greenworker.cli.installer.processes import run_as_service
+from greenworker.cli.installer.texts import program
 from greenworker.cli.installer.unit_files import UnitFile
 from greenworker.cli.order import command_first
 from greenworker.errors import UsageError
@@ -159,7 +160,7 @@ def _project_settings(plan: ServicePlan, timeout: float) -> Mapping[str, str]:
     arguments = ["print-config", "--import", "-A", plan.worker["app"], "--workdir", plan.worker["directory"]]
     if "environment_file" in plan.worker:
         arguments += ["--worker-environment-file", plan.worker["environment_file"]]
-    done = run_as_service(plan, arguments, plan.variables, timeout)
+    done = run_as_service(plan, [*program(), *arguments], plan.variables, timeout)
     if done.returncode:
         raise UsageError(
             f"--from: the project's own settings are needed, but it does not load:\n{done.stderr.rstrip()}"

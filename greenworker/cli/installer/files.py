@@ -61,6 +61,8 @@ def files_of(plan: ServicePlan) -> list[ServiceFile]:
     ]
     if text := texts.extra_drop_in_text(plan):
         files.append(ServiceFile(drop_in_directory(plan) / EXTRA_DROP_IN, text))
+    if plan.project_file is not None:
+        files.append(ServiceFile(plan.pointer_file, texts.pointer_text(plan)))
     if plan.worker.get("environment_file") == str(plan.environment_file):
         shown = texts.environment_text(plan, masked=True)
         files.append(ServiceFile(plan.environment_file, texts.environment_text(plan), shown))

@@ -6,10 +6,11 @@ import argparse
 import os
 import pwd
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from greenworker.app.own_service import PROJECT_SUFFIX
 from greenworker.cli.celery_flags import ignored_flags
 from greenworker.cli.process import parse_umask, working_directory
 from greenworker.cli.users import find_account, find_group
@@ -38,6 +39,7 @@ class ServicePlan:
     unit: dict[str, list[str]] = field(default_factory=lambda: {"Unit": [], "Service": []})
     group: str | None = None  # instead of the user's own
     previous_user: str | None = None  # if the service is installed already
+    project_file: str | None = None  # by which the project's senders find the service
     notes: list[str] = field(default_factory=list)
 
     @property
@@ -52,6 +54,11 @@ class ServicePlan:
     def environment_file(self) -> Path:
         """The service's own environment file, which the settings need not name."""
         return SERVICE_DIRECTORY / f"{self.name}.env"
+
+    @property
+    def pointer_file(self) -> Path:
+        """The file that has ``project_file``."""
+        return SERVICE_DIRECTORY / f"{self.name}{PROJECT_SUFFIX}"
 
     @property
     def worker(self) -> dict[str, str]:
@@ -136,15 +143,31 @@ class ServicePlan:
             self.worker["user"] = find_account(str(owner), f"the owner of {directory} (or --user)").pw_name
         self.worker["user"] = self.account.pw_name
 
-    def add_defaults(self) -> None:
-        """Add what every new INI file has. Raise SettingsError if a setting is invalid."""
-        self.worker.setdefault("state_directory", str(STATE_DIRECTORY / self.name))
-        if not any(header.startswith("worker ") for header in self.sections):  # named workers have a supervisor anyway
-            self.worker.setdefault("processes", "1")
-        self.sections.setdefault("log", {}).setdefault("format", "text")
+    def inside_directory(self, path: str) -> str:
+        """Return a path of the project as it is reached through ``directory``, which may be a symlink."""
+        directory = self.worker["directory"]
+        real = os.path.realpath(directory)
+        return str(Path(directory, Path(path).relative_to(real))) if Path(path).is_relative_to(real) else path
+
+    def add_defaults(self, base_sections: Collection[str], base_keys: Collection[str]) -> None:
+        """Add what every new INI file has, unless ``base_config`` has it."""
+        defaults = {
+            ("worker", "state_directory"): str(STATE_DIRECTORY / self.name),
+            ("worker", "environment_file"): str(self.environment_file),
+            ("log", "format"): "text",
+        }
+        if not any(header.startswith("worker ") for header in (*self.sections, *base_sections)):
+            defaults["worker", "processes"] = "1"  # named workers have a supervisor anyway
+        for (section, key), text in defaults.items():
+            if f"{section}.{key}" not in base_keys:
+                self.sections.setdefault(section, {}).setdefault(key, text)
+
+    def check_settings(self) -> None:
+        """Raise SettingsError if a setting is invalid, and add a note if variables cannot be kept."""
         given = {(header, key): text for header, values in self.sections.items() for key, text in values.items()}
+        given.pop(("worker", "environment_file"), None)  # it may not exist yet
         load_settings(overrides={name: given[name] for name in given if name in ROW_BY_NAME}, environ={})
-        named = self.worker.setdefault("environment_file", str(self.environment_file))
+        named = self.worker.get("environment_file", "the project's environment file")
         if self.variables and named != str(self.environment_file):
             self.notes.append(
                 f"The service lacks these variables, unless {named} sets them: {', '.join(self.variables)}."

@@ -114,9 +114,9 @@ def journal(invocation: str) -> str:
 
 
 def run_as_service(
-    plan: ServicePlan, arguments: Sequence[str], variables: Mapping[str, str], timeout: float
+    plan: ServicePlan, command: Sequence[str], variables: Mapping[str, str], timeout: float
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command of greenworker as the service would, and without root's rights, unless it has them too."""
+    """Run a command as the service would, and without root's rights, unless it has them too."""
     account = plan.account
     environ = {name: os.environ[name] for name in ("LANG", "LD_LIBRARY_PATH") if name in os.environ}
     environ |= {"PATH": SERVICE_PATH, "HOME": account.pw_dir, "USER": account.pw_name, "LOGNAME": account.pw_name}
@@ -125,7 +125,7 @@ def run_as_service(
         groups = os.getgrouplist(account.pw_name, account.pw_gid)
         user = {"user": account.pw_uid, "group": plan.gid, "extra_groups": groups}
     try:
-        return _run([*program(), *arguments], timeout, env={**environ, **variables}, cwd="/", **user)
+        return _run(command, timeout, env={**environ, **variables}, cwd="/", **user)
     except GreenworkerError as exc:
         if isinstance(exc.__cause__, PermissionError):
             raise GreenworkerError(

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from greenworker.cli.installer import files, processes
+from greenworker.cli.installer import files, processes, texts
 from greenworker.cli.installer.files import ServiceFile
 from greenworker.cli.installer.plan import STATE_DIRECTORY, ServicePlan
 from greenworker.cli.output import print_stderr
@@ -32,7 +32,8 @@ def write_and_check(plan: ServicePlan, changed: Sequence[ServiceFile], timeout: 
 
 
 def _check(plan: ServicePlan, timeout: float) -> str:
-    checked = processes.run_as_service(plan, ["check-config", "--import", "-C", str(plan.ini_file)], {}, timeout)
+    command = [*texts.program(), "check-config", "--import", "-C", str(plan.ini_file)]
+    checked = processes.run_as_service(plan, command, {}, timeout)
     if checked.returncode == 0:
         return checked.stdout
     advice = "The service is unchanged. Correct that, and run this command again."
@@ -125,7 +126,7 @@ def uninstall(plan: ServicePlan, timeout: float) -> int:
         print_stderr(f"{unit} is disabled, but still finishes its tasks. Run this command again afterwards.")
         return EXIT_UNAVAILABLE
     directory = files.drop_in_directory(plan)
-    for path in directory / files.DROP_IN, directory / files.EXTRA_DROP_IN:
+    for path in directory / files.DROP_IN, directory / files.EXTRA_DROP_IN, plan.pointer_file:
         if not files.is_edited(path):
             path.unlink(missing_ok=True)
     with contextlib.suppress(OSError):  # it has the operator's files, and is listed below

@@ -20,6 +20,7 @@ from greenworker.settings.table import find_row
 TEMPLATE = "greenworker@.service"
 COMMENTS = {
     ("worker", "user"): "Commands that root runs switch to this user. After a change here, run service install again.",
+    ("worker", "base_config"): "The file that the project's code names. The settings here override it.",
     ("worker", "processes"): "With this setting, a reload starts the new code beside the old, so tasks never pause.",
     (
         "task",
@@ -27,7 +28,7 @@ COMMENTS = {
     ): "With process, each task has a process to itself. Ask greenworker doctor which could do without.",
     ("log", "format"): "The journal keeps the fields in any case, so journalctl TASK_ID=... finds a task's lines.",
 }
-_FIRST_KEYS = ("app", "directory", "user", "environment_file", "state_directory")
+_FIRST_KEYS = ("app", "directory", "user", "base_config", "environment_file", "state_directory")
 _SECRET_NAME = re.compile(r"KEY|SECRET|TOKEN|PASS|CREDENTIAL|DSN", re.IGNORECASE)
 _PLAIN_WORD = re.compile(r"[\w@+=:,./-]+", re.ASCII)
 
@@ -147,6 +148,12 @@ def _without_secret(header: str, key: str, text: str) -> str:
     row = find_row(header, key)
     is_secret = row is not None and row.secret and (key != "url" or has_password(text))
     return mask(text.split()) if is_secret else text
+
+
+def pointer_text(plan: ServicePlan) -> str:
+    """Return the file by which the project's senders find the service."""
+    comment = f"# If this project names no broker, it sends its tasks to the broker of {plan.unit_name}."
+    return f"{comment}\n{plan.project_file}\n"
 
 
 def environment_text(plan: ServicePlan, *, masked: bool = False) -> str:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.app.project import project_name
-from greenworker.protocol.claims import CLAIM_HEADER, MAX_CLAIM_BYTES, NO_CODE, ProjectClaim, read_claim
+from greenworker.protocol.claims import BY_NAME, CLAIM_HEADER, MAX_CLAIM_BYTES, NO_CODE, ProjectClaim, read_claim
 from tests.support.programs import load_program
 from tests.support.worker import environment
 
@@ -25,6 +25,7 @@ TASKS = load_program("project/tasks")
         ("/srv/2026-03-14/v2/app.py", "/srv/2026-03-14/*/app.py"),
         ("/srv/release-7/app.py", "/srv/*/app.py"),
         ("/home/ada/tutorial2/tasks.py", "/home/ada/tutorial2/tasks.py"),
+        ("/srv/deployments/staging/app.py", "/srv/deployments/staging/app.py"),
         ("/home/ada/2/tasks.py", "/home/ada/2/tasks.py"),
     ],
 )
@@ -56,17 +57,13 @@ def test_claims_are_identical_however_project_is_started(tmp_path: Path) -> None
     assert add.project == declared.project == str(tmp_path / "tasks.py")
     assert add.code == constant.code != NO_CODE  # type: ignore[union-attr]
     assert declared.code == NO_CODE
-    assert unknown is None
+    assert unknown == ProjectClaim(add.project, BY_NAME)
 
 
-def test_no_claim_with_explicit_broker_or_installed_project(tmp_path: Path) -> None:
+def test_no_claim_with_explicit_broker(tmp_path: Path) -> None:
     (tmp_path / "tasks.py").write_text(TASKS)
     url = f"sqlite:///{tmp_path}/other.db"
     assert claims(tmp_path, "tasks.py", GREENWORKER_BROKER_URL=url) == [None] * 4
-    packages = tmp_path / "site-packages"
-    packages.mkdir()
-    (packages / "tasks.py").write_text(TASKS)
-    assert claims(packages, "tasks.py") == [None] * 4
 
 
 def test_malformed_claim_header_is_ignored() -> None:

@@ -10,26 +10,24 @@ from pathlib import Path
 
 import pytest
 
+from greenworker.app.project import Checkout
+from greenworker.app.project import Project as RealProject
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.source import SourceOptions
 from greenworker.broker.sqlite.publisher import SqlitePublisher
 from greenworker.broker.sqlite.store import QueueStore
-from greenworker.protocol.claims import CLAIM_HEADER, NO_CODE, ProjectClaim
+from greenworker.protocol.claims import BY_NAME, CLAIM_HEADER, NO_CODE, ProjectClaim
 from tests.support.broker.queue_file import QUEUE, Consumer, envelope
 
 
-class Project:
+class Project(RealProject):
     """A project with its own source file. ``tasks`` maps task names to their code."""
 
-    def __init__(self, file: Path, tasks: Mapping[str, str], is_installed: bool = False) -> None:
+    def __init__(self, file: Path, tasks: Mapping[str, str], take_over: str | None = None) -> None:
+        file.parent.mkdir(parents=True, exist_ok=True)
         file.touch()
-        self.name = str(file)
-        self.tasks = tasks
-        self.is_installed = is_installed
-
-    def code_of(self, task: str) -> str:
-        return self.tasks[task]
+        super().__init__(Checkout.of(str(file)), tasks, take_over)
 
 
 class Machine:
@@ -41,8 +39,8 @@ class Machine:
         self._consumers: list[Consumer] = []
         self._publisher = SqlitePublisher(self.path)
 
-    def project(self, name: str, *, is_installed: bool = False, **tasks: str) -> Project:
-        return Project(self.folder / name, tasks, is_installed)
+    def project(self, name: str, *, take_over: str | None = None, **tasks: str) -> Project:
+        return Project(self.folder / name, tasks, take_over)
 
     def worker(self, project: Project) -> Consumer:
         consumer = Consumer(self.path, options=SourceOptions(project=project))
@@ -141,23 +139,83 @@ def test_task_waits_for_its_stopped_worker_even_if_another_has_same_code(machine
     assert taken(back) == ["add"]
 
 
-def test_task_from_copy_of_project_reaches_original_worker(machine: Machine) -> None:
-    project, copy = machine.project("one", add="1"), machine.project("copy", add="1")
-    worker = machine.worker(project)
-    machine.send("add", copy)
-    machine.send("add", copy, code=NO_CODE)  # it only declares the task
+def long_after(machine: Machine, worker: Consumer) -> None:
+    machine.settle_down()
+    machine.change("UPDATE projects SET awaited_until = 1")
+    look_again(worker)
+    machine.settle_down()
+
+
+@pytest.mark.parametrize("folder", ["", "deployments/", "builds/", "venvs/site-packages/"])
+def test_worker_never_runs_the_tasks_of_another_checkout(machine: Machine, folder: str) -> None:
+    worker = machine.worker(machine.project(f"{folder}production/app.py", add="1"))
+    staging = machine.project(f"{folder}staging/app.py", add="1")
+    machine.send("add", staging)
+    long_after(machine, worker)
+    Path(staging.name).unlink()
+    machine.send("add", staging)
+    long_after(machine, worker)
+    assert taken(worker) == []
+    own = machine.worker(machine.project(f"{folder}staging/app.py", add="1"))
+    machine.settle_down()
+    assert taken(own) == ["add", "add"]
+
+
+def test_task_that_a_client_only_declares_reaches_the_project_that_has_it(machine: Machine) -> None:
+    worker = machine.worker(machine.project("one", add="1"))
+    machine.send("add", machine.project("client"), code=NO_CODE)
+    machine.send("add", machine.project("client"), code=BY_NAME)
     machine.settle_down()
     assert taken(worker) == ["add", "add"]
 
 
-def test_task_of_other_release_runs_after_waiting_for_its_worker(machine: Machine) -> None:
-    worker, release = machine.worker(machine.project("one", add="1")), machine.project("next", add="2")
-    machine.send("add", release)
-    machine.settle_down()
+def test_task_sent_by_name_stays_with_the_senders_checkout(machine: Machine) -> None:
+    worker, staging = machine.worker(machine.project("production", add="1")), machine.project("staging", add="1")
+    machine.worker(staging).source.close()
+    machine.send("add", staging, code=BY_NAME)
+    long_after(machine, worker)
     assert taken(worker) == []
-    machine.change("UPDATE projects SET awaited_until = 1 WHERE has_workers = 0")
-    look_again(worker)
-    machine.send("add", release)  # later messages do not wait
+
+
+def test_declared_task_is_taken_from_among_those_that_must_wait(machine: Machine) -> None:
+    machine.worker(machine.project("one", a="1"))
+    web = machine.project("web", own="1")
+    machine.send("own", web)
+    machine.send("b", web, code=NO_CODE)
+    machine.settle_down()
+    worker = machine.worker(machine.project("worker", b="2", own="1"))
+    long_after(machine, worker)
+    assert taken(worker) == ["b"]
+
+
+def test_moved_project_is_told_how_to_take_over(machine: Machine, caplog: pytest.LogCaptureFixture) -> None:
+    old = machine.project("old/app.py", add="1")
+    machine.worker(old).source.close()
+    machine.send("add", old)
+    Path(old.name).unlink()
+    for _ in range(2):  # the second worker finds the task aside already
+        caplog.clear()
+        worker = machine.worker(machine.project("new/app.py", add="1"))
+        machine.settle_down()
+        worker.source.close()
+        assert taken(worker) == []
+        assert [each.levelname for each in caplog.records if f"take-over {old.name}" in each.message] == ["WARNING"]
+    worker = machine.worker(machine.project("new/app.py", add="1", take_over=old.name))
+    machine.settle_down()
+    assert taken(worker) == ["add"]
+
+
+def test_deploy_through_a_link_keeps_its_tasks(machine: Machine) -> None:
+    link = machine.folder / "current"
+    link.symlink_to("blue")
+    blue = machine.project("blue/app.py", add="1")
+    machine.worker(blue).source.close()
+    machine.send("add", blue)
+    machine.send("add", machine.project("green/app.py", add="2"))  # a migration, before the switch
+    machine.send("add", machine.project("staging/app.py", add="2"))
+    link.unlink()
+    link.symlink_to("green")
+    worker = machine.worker(machine.project("green/app.py", add="2"))
     machine.settle_down()
     assert taken(worker) == ["add", "add"]
 
@@ -175,15 +233,6 @@ def test_task_of_project_without_workers_waits_for_first_worker(machine: Machine
     assert taken(first) == ["b"]
 
 
-def test_waiting_task_is_taken_by_same_project_at_another_path(machine: Machine) -> None:
-    machine.worker(machine.project("one", a="1"))
-    machine.send("b", machine.project("web", b="2"))
-    machine.settle_down()
-    worker = machine.worker(machine.project("worker", b="2"))
-    machine.settle_down()
-    assert taken(worker) == ["b"]
-
-
 def test_releases_count_as_one_project(machine: Machine) -> None:
     machine.worker(machine.project("one", b="1"))
     releases = machine.project("shop", a="1"), machine.project("shop", a="2")
@@ -197,23 +246,15 @@ def test_releases_count_as_one_project(machine: Machine) -> None:
     assert taken(worker) == ["a"]
 
 
-def test_task_of_deleted_project_is_released_to_other_workers(machine: Machine) -> None:
+def test_task_sent_by_name_to_a_deleted_project_is_released(machine: Machine) -> None:
     worker, other = machine.worker(machine.project("one", a="1")), machine.project("two", b="2")
-    machine.send("b", other)
+    machine.worker(other).source.close()
+    machine.send("b")
     machine.settle_down()
     Path(other.name).unlink()
     look_again(worker)
     machine.settle_down()
     assert taken(worker) == ["b"]
-
-
-def test_installed_project_runs_every_task_it_defines(machine: Machine) -> None:
-    checkout = machine.project("checkout", add="1")
-    machine.worker(checkout).source.close()
-    installed = machine.worker(machine.project("installed", add="2", is_installed=True))
-    machine.send("add", checkout)
-    machine.settle_down()
-    assert taken(installed) == ["add"]
 
 
 def test_message_does_not_bounce_between_projects_with_stale_task_lists(machine: Machine) -> None:

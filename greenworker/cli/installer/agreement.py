@@ -1,0 +1,73 @@
+"""Makes a service and its project's senders agree on the broker, and proves at the end that they do."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+from greenworker.app.own_service import find_service
+from greenworker.app.project import Checkout
+from greenworker.cli import senders
+from greenworker.cli.installer.plan import ServicePlan
+from greenworker.cli.installer.processes import run_as_service
+from greenworker.cli.installer.texts import program
+from greenworker.cli.output import print_stderr
+from greenworker.cli.senders import SenderView
+from greenworker.diagnosis.model import OK
+from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, GreenworkerError
+from greenworker.settings.environment_file import read_variables
+from greenworker.settings.ini import read_file
+
+REPLY_TIMEOUT = "3s"  # for the workers' replies to the doctor
+
+
+def ask_project(plan: ServicePlan, timeout: float) -> SenderView | None:
+    """Load the project as its senders do. Return None if that fails, whose cause one of the later checks reports."""
+    named = plan.worker.get("environment_file")
+    variables = {}
+    if named in (None, str(plan.environment_file)):  # the service's user may not be able to read that file yet
+        named = None
+        variables = read_variables(read_file(plan.environment_file)).values | plan.variables
+    arguments = senders.probe_arguments(plan.worker.get("app"), plan.worker["directory"], named)
+    done = run_as_service(plan, [sys.executable, *arguments], variables, timeout)
+    try:
+        return senders.read_view(done)
+    except GreenworkerError:
+        return None
+
+
+def add_project(plan: ServicePlan, view: SenderView) -> None:
+    """Let the senders find the service, and let a new service read the INI file that the project names.
+
+    One that is installed does not get that file, which could take it away from the broker where its tasks wait.
+    """
+    if view.config_file is not None and not plan.ini_file.exists():
+        plan.worker["base_config"] = plan.inside_directory(view.config_file)
+    if view.project_file is not None:
+        first = find_service(Checkout.of(view.project_file), plan.ini_file.parent)
+        if first in (None, plan.ini_file):  # the senders stay with the project's first service
+            plan.project_file = plan.inside_directory(view.project_file)
+
+
+def prove(plan: ServicePlan, timeout: float) -> int:
+    """Print what the doctor finds about the project's senders, and return the exit code."""
+    command = [*program(), "doctor", "--json", "--timeout", REPLY_TIMEOUT, "-C", str(plan.ini_file)]
+    done = run_as_service(plan, command, {}, timeout)
+    start = done.stdout.rfind('{"commands": ')  # the project may print too
+    try:
+        findings = json.JSONDecoder().raw_decode(done.stdout, max(start, 0))[0]["findings"]
+    except (ValueError, KeyError):
+        print_stderr(f"Cannot check that the project's tasks reach the service:\n{done.stderr.rstrip()}")
+        return EXIT_UNAVAILABLE
+    code = EXIT_OK
+    for finding in findings:
+        if finding["check"] == senders.DOTENV_CHECK:
+            print_stderr(f"Note: {finding['text']}: {finding['fix']}")
+        elif finding["check"] == senders.CHECK and finding["level"] == OK:
+            print(f"{finding['text']}.", flush=True)
+        elif finding["check"] == senders.CHECK:
+            print_stderr(
+                f"But the project's tasks may wait for ever. {finding['text']}.\nTo fix that, {finding['fix']}"
+            )
+            code = EXIT_UNAVAILABLE
+    return code

@@ -1,0 +1,144 @@
+"""Checks that the tasks which a project's own processes send reach its service. ``service install`` ends with this.
+
+The senders' environment is unknown. They are assumed to have the variables of the service's environment file.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from greenworker.base.records import record
+from greenworker.diagnosis.model import OK, PROBLEM, WARNING, Finding, listing
+from greenworker.errors import GreenworkerError
+from greenworker.settings.environment_file import without_variables
+from greenworker.settings.ini import CONFIG_VARIABLE, SERVICE_DIRECTORY
+from greenworker.settings.model import Settings
+from greenworker.settings.secrets import mask
+from greenworker.settings.urls import is_embedded
+
+CHECK = "senders"  # this and the next one are headings of findings
+DOTENV_CHECK = "variables"
+DOTENV = ".env"
+PROBE = "greenworker.cli.sender_probe"
+MARKER = "The senders have: "  # the project may print too
+PROBE_TIMEOUT = 120.0  # seconds to import the project
+
+
+@record
+class SenderView:
+    """What a project has when it is loaded without its service's settings."""
+
+    broker: list[str]
+    has_no_broker: bool  # neither its own nor a service's, so it falls back on its user's embedded one
+    default_queue: str | None  # None if no task goes there
+    project_file: str | None  # the file that creates the App; None for Celery, whose senders never run our code
+    config_file: str | None  # the INI file that its code names
+    config_sections: list[str]
+    config_keys: list[str]  # as SECTION.KEY
+    reads_dotenv: bool
+    nodes: list[str]  # those that have answered on its broker, if they were asked
+
+
+def probe_arguments(app: str | None, directory: str, environment_file: str | None) -> list[str]:
+    """Return the arguments with which Python runs ``sender_probe``."""
+    arguments = ["-P", "-m", PROBE, "-A", app or "", "--workdir", directory]
+    return [*arguments, "--worker-environment-file", environment_file] if environment_file else arguments
+
+
+def read_view(done: subprocess.CompletedProcess[str]) -> SenderView:
+    """Return what the probe has printed, or raise GreenworkerError with its error."""
+    _, marker, rest = done.stdout.rpartition(MARKER)
+    if not marker:
+        raise GreenworkerError(done.stderr.strip()[-2_000:] or f"exit code {done.returncode}")
+    return SenderView(**json.loads(rest.partition("\n")[0]))
+
+
+def check_senders(
+    settings: Settings, nodes: Mapping[str, Sequence[str]], environ: Mapping[str, str], timeout: float
+) -> Iterator[Finding]:
+    """Yield the findings if ``settings`` are an installed service's.
+
+    ``nodes`` has the queues of the workers on its broker. ``environ`` is from before the project's import.
+    """
+    folder = Path(os.path.realpath(SERVICE_DIRECTORY))
+    name = next((Path(file).stem for file in settings.files if Path(file).parent == folder), None)
+    if name is None or settings.worker.directory is None:
+        return
+    try:
+        view = _probe(settings, environ)
+        is_reached = tuple(view.broker) == settings.broker.url
+        if nodes and not is_reached and not is_embedded(view.broker):  # one server may have two names or logins
+            is_reached = not nodes.keys().isdisjoint(_probe(settings, environ, "--ping", str(timeout)).nodes)
+    except GreenworkerError as exc:
+        text = f"Without the service's settings, the project does not load, so its senders cannot be checked: {exc}"
+        yield Finding(WARNING, CHECK, text, "make sure that your web process can send a task")
+        return
+    yield _check_queue(name, settings, view, nodes) if is_reached else _other_broker(name, settings, view)
+    dotenv = Path(settings.worker.directory, DOTENV)
+    is_named = os.path.realpath(settings.worker.environment_file or "") == os.path.realpath(dotenv)
+    if dotenv.is_file() and not (view.reads_dotenv or is_named):
+        fix = f"if the tasks need its variables, run: greenworker service install {name} --environment-file {DOTENV}"
+        yield Finding(WARNING, DOTENV_CHECK, f"Neither the service nor the project's import reads {dotenv}", fix)
+
+
+def _probe(settings: Settings, environ: Mapping[str, str], *more: str) -> SenderView:
+    worker = settings.worker
+    command = [sys.executable, *probe_arguments(worker.app, str(worker.directory), worker.environment_file), *more]
+    own = {name: value for name, value in without_variables(environ).items() if name != CONFIG_VARIABLE}
+    try:
+        done = subprocess.run(
+            command,
+            env=own,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=PROBE_TIMEOUT,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as exc:
+        raise GreenworkerError(str(exc)) from exc
+    return read_view(done)
+
+
+def _other_broker(name: str, settings: Settings, view: SenderView) -> Finding:
+    text = (
+        f"The project sends its tasks to {mask(tuple(view.broker))}, but the service reads {mask(settings.broker.url)}"
+    )
+    install = f"greenworker service install {name}"
+    if view.has_no_broker:
+        text += f", unless its senders set {CONFIG_VARIABLE}"
+        return Finding(WARNING, CHECK, text, f"let them find the service by running: {install}")
+    if view.config_file is not None and settings.worker.base_config is None:
+        fix = (
+            "let the service read the project's INI file too. Once the service's present queues are empty, run: "
+            f"{install} --worker-base-config {view.config_file}"
+        )
+    else:
+        variables = settings.worker.environment_file or "the service's environment file"
+        fix = (
+            "give both the same broker, in the project's settings or with -b. If a variable gives your senders the "
+            f"service's broker, put that variable into {variables} too"
+        )
+    return Finding(PROBLEM, CHECK, text, fix)
+
+
+def _check_queue(name: str, settings: Settings, view: SenderView, nodes: Mapping[str, Sequence[str]]) -> Finding:
+    queue, own = view.default_queue, settings.worker.consumed_queues
+    reached = "The project's tasks reach the service's broker"
+    if queue is None:
+        return Finding(OK, CHECK, reached)
+    if queue in own:
+        return Finding(OK, CHECK, f"{reached}, and the service consumes their default queue, {queue}")
+    if others := [node for node, queues in nodes.items() if queue in queues]:
+        return Finding(OK, CHECK, f"{reached}. Their default queue, {queue}, is left to {listing(others)}")
+    text = f"The project's default queue is {queue}, which no worker consumes. The service has {listing(own)}"
+    fix = f"start a worker for it, or run: greenworker service install {name} -Q {','.join([queue, *own])}"
+    if settings.by_worker:
+        fix = f"start a worker for it, or add {queue} to the queues of a section [worker NAME]"
+    return Finding(PROBLEM, CHECK, text, fix)

@@ -1,0 +1,56 @@
+. /helpers.sh
+install() { shown greenworker service install "$@"; }
+web() { as "$1" $venv/bin/python proj.py "${@:2}" 2>&1 | tail -n 1; }
+view() { shown as "$1" $venv/bin/python manage.py shell -c 'from shop.tasks import view; view()' >/dev/null; tail -n 1 /last; }
+project() { cp -r /projects/$1 /srv/$2 && chown -R alice: /srv/$2 && cd /srv/$2; }
+redis_ini() { printf '[broker]\nurl = redis://127.0.0.1:7391/%s\n[results]\nurl = redis://127.0.0.1:7391/%s\n' $1 $1; }
+
+useradd --create-home alice
+start_redis
+
+project celery celery
+echo KEY=1 >.env
+echo "celery: $(install celery -A proj -Q celery,mail) $(said 'consumes their default queue') $(web www-data)"
+echo "unread .env: $(said 'reads /srv/celery/.env')"
+echo "another queue: $(install celery -Q mail) $(said 'default queue is celery.*-Q celery,mail')"
+echo "another broker: $(install celery -Q celery -b redis://127.0.0.1:7391/2) $(said '7391/1, but the service reads.*7391/2')"
+echo "the doctor: $(shown greenworker doctor -C celery -t 3) $(said 'senders.*7391/1')"
+echo "another name of the broker: $(install celery -b redis://localhost:7391/1 --environment-file .env) $(said 'reads /srv')"
+systemctl stop greenworker@celery
+
+project django django
+echo "django: $(install django) $(said 'default queue, default') $(view alice)"
+echo "another user: $(view www-data | grep -c -e '--broker-file-group') $(shown as www-data $venv/bin/python manage.py check)"
+echo "with their group: $(install django --broker-file-group www-data) $(view www-data)"
+echo "a command without -C: $(shown as alice $venv/bin/python manage.py greenworker status -t 3) $(said django@)"
+echo "other brokers: $(find /home /var/www -name broker.db 2>/dev/null | wc -l)"
+systemctl stop greenworker@django
+
+project own own
+echo "own app: $(install own -A proj) $(web alice)"
+echo "a second service: $(install second -A proj) $(said 'own/broker.db, but the service reads') $(web alice)"
+systemctl stop greenworker@second
+echo "a broker as a flag: $(install own -b redis://127.0.0.1:7391/3 --result-backend redis://127.0.0.1:7391/3) $(web alice)"
+project own staging
+echo "another checkout: $(web alice | grep -c '/home/alice/.*broker.db does not exist')"
+echo "uninstalled: $(shown greenworker service uninstall own) $(ls /etc/greenworker | grep -c own.project)"
+
+project own named
+redis_ini 4 >proj.ini
+echo "its own file: $(install named -A proj -c 7) $(web www-data) $(says greenworker@named 'Senders read' || echo quiet)"
+systemctl stop greenworker@named
+
+# Services of the previous release, with tasks that wait on their embedded brokers
+packages=$(echo $venv/lib/python3*/site-packages)
+use() { rm -r $packages/greenworker && cp -r /versions/$1/greenworker $packages; }
+use old
+project own before
+redis_ini 5 >proj.ini
+echo "previous release: $(install before -A proj)"
+systemctl stop greenworker@before
+waiting=$(greenworker call -C before add 2 3 | tail -n 1)
+use new
+systemctl start greenworker@before && until_ consumes greenworker@before
+echo "installed again: $(install before) $(said 'before/broker.db.*--worker-base-config /srv/before/proj.ini')"
+echo "its waiting task: $(shown greenworker task -C before $waiting) $(said SUCCESS)"
+echo "with that advice: $(install before --worker-base-config /srv/before/proj.ini) $(web alice)"
