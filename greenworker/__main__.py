@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from greenworker.base.gc_threshold import raise_gc_threshold
 from greenworker.base.platforms import IS_LINUX
+from greenworker.cli.bytecode import leave_no_files_of_root
 from greenworker.cli.order import INSTALLER, command_first
 from greenworker.errors import EXIT_INTERRUPTED, SettingsError, UsageError, VersionError
 from greenworker.integrations.apm import postpone_agents, start_agents
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
 
 def main() -> int:
     """Run the command line and return the exit code."""
+    if IS_LINUX:
+        leave_no_files_of_root()
     _replace_closed_streams()
     arguments = command_first(sys.argv[1:])
     try:
@@ -45,9 +48,7 @@ def _prepare(arguments: Sequence[str]) -> tuple[PatchFinding, ...] | None:
     """Set the process up for its command. Return the findings of monkey-patching, or None if nothing is patched."""
     if IS_LINUX and arguments[:1] == ["worker"]:  # elsewhere, ``run`` refuses it
         return _prepare_worker(arguments[1:])
-    if arguments[:1] == [INSTALLER]:
-        sys.dont_write_bytecode = True  # root's files would keep the user from upgrading their virtual environment
-    else:
+    if arguments[:1] != [INSTALLER]:
         _enter_environment(arguments[1:])
     return None
 

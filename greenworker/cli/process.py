@@ -36,14 +36,25 @@ STDERR = 2
 class Invocation:
     """How this process was started. Create it before importing the app, which may change the environment or the cwd."""
 
-    command: tuple[str, ...]
+    python: str  # through the symlink of a deploy, if the program was started through one
+    arguments: tuple[str, ...]
     cwd: str
     environ: dict[str, str]
 
     @classmethod
     def current(cls) -> Invocation:
         """Record the current command line, working directory and environment."""
-        return cls((sys.executable, *sys.orig_argv[1:]), working_directory(os.environ), dict(os.environ))
+        cwd = working_directory(os.environ)
+        return cls(_python_beside(Path(cwd, sys.argv[0])), tuple(sys.orig_argv[1:]), cwd, dict(os.environ))
+
+    @property
+    def command(self) -> tuple[str, ...]:
+        """The command for a copy of this process, in the virtual environment to which a symlink leads at present.
+
+        The link is resolved, or the copy would import packages of the next release after the next deploy.
+        """
+        python = Path(self.python)
+        return str(python.parent.resolve() / python.name), *self.arguments
 
     @property
     def is_reexec(self) -> bool:
@@ -106,6 +117,14 @@ class Invocation:
         os.chdir(self.cwd)
         block_signals()
         os.execve(self.command[0], self.command, {**self.environ, **environ, REEXEC_VARIABLE: "yes"})
+
+
+def _python_beside(script: Path) -> str:
+    """Return this Python's path in the folder of ``script``, whose first line names the release that installed it."""
+    python = script.parent / "python"
+    is_same_environment = os.path.realpath(script.parent) == os.path.realpath(Path(sys.executable).parent)
+    is_virtual = sys.prefix != sys.base_prefix
+    return str(python) if is_virtual and is_same_environment and os.access(python, os.X_OK) else sys.executable
 
 
 def working_directory(environ: Mapping[str, str]) -> str:

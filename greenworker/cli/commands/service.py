@@ -145,6 +145,8 @@ def _add_present_files(plan: ServicePlan) -> None:
     _require_same_project(plan, present)
     plan.previous_user = files.installed_user(plan)
     if not is_edited:
+        if not _has_symlink(present.worker["directory"]):  # the same place, but a deploy may switch this path
+            present.worker["directory"] = absolute(Path())
         present.add_sections(plan.sections)
     elif any(plan.sections.values()):
         plan.notes.append(f"Kept {plan.ini_file}, because it has been edited. Your flags do not change it.")
@@ -157,6 +159,10 @@ def _add_present_files(plan: ServicePlan) -> None:
     plan.sections = present.sections
     if plan.worker.get("environment_file") == str(plan.environment_file):
         plan.variables = read_variables(read_file(plan.environment_file)).values | plan.variables
+
+
+def _has_symlink(path: str) -> bool:
+    return os.path.realpath(path) != path
 
 
 def _require_same_project(plan: ServicePlan, present: ServicePlan) -> None:
@@ -174,7 +180,8 @@ def _require_same_project(plan: ServicePlan, present: ServicePlan) -> None:
     if os.path.realpath(theirs) != os.path.realpath(ours):
         raise UsageError(
             f"the service {plan.name} belongs to the project in {theirs}, and not to {ours}. Choose another name, or "
-            f"run this command there. If the project has moved, first change directory in {plan.ini_file}"
+            f"run this command there. If the project has moved, first change directory in {plan.ini_file}. "
+            "If you deploy through a symlink, name the link there"
         )
 
 

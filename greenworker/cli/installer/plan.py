@@ -6,12 +6,15 @@ import argparse
 import os
 import pwd
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from greenworker.app.own_service import PROJECT_SUFFIX
+from greenworker.base.releases import through_current
 from greenworker.cli.celery_flags import ignored_flags
+from greenworker.cli.installer.proc import parent_of, process_environment
 from greenworker.cli.process import parse_umask, working_directory
 from greenworker.cli.users import find_account, find_group
 from greenworker.errors import SettingsError, UsageError
@@ -175,14 +178,26 @@ class ServicePlan:
 
 
 def absolute(path: str | Path) -> str:
-    """Return an absolute path that keeps its symlinks, because a deploy may switch one to the next release."""
-    return os.path.normpath(Path(working_directory(_variables_before_sudo()), path))
+    """Return an absolute path that leads through a deploy's symlink, because the next deploy switches that link."""
+    real, entered = Path.cwd(), _directory_as_entered()
+    whole = Path(os.path.normpath(Path(entered, path)))
+    if whole.is_relative_to(real) and not whole.is_relative_to(entered):
+        whole = entered / whole.relative_to(real)
+    return through_current(str(whole))
 
 
-def _variables_before_sudo() -> Mapping[str, str]:
-    """sudo removes PWD, which alone tells through which symlink the shell has entered the directory."""
-    try:
-        words = Path(f"/proc/{os.getppid()}/environ").read_text(errors="surrogateescape").split("\0")
-    except OSError:  # the parent belongs to another user
-        return os.environ
-    return dict(word.partition("=")[::2] for word in words) if "SUDO_USER" in os.environ else os.environ
+def _directory_as_entered() -> str:
+    """Only a shell's PWD tells through which symlink it has entered the directory, and sudo and su remove that."""
+    real = os.getcwd()  # noqa: PTH109 - as working_directory has it
+    names = map(working_directory, _environments())
+    return next((name for name in names if name != real), real)
+
+
+def _environments() -> Iterator[Mapping[str, str]]:
+    """Yield the environment of this process, and those with which its ancestors were started."""
+    yield os.environ
+    pid = os.getppid()
+    with suppress(OSError):  # that process belongs to another user, or has exited
+        while pid > 1:
+            yield process_environment(pid)
+            pid = parent_of(pid)

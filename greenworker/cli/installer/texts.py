@@ -38,7 +38,7 @@ def program() -> list[str]:
     script = Path(absolute(sys.argv[0]))
     if script.name == "greenworker" and os.access(script, os.X_OK):
         return [str(script)]
-    return [sys.executable, "-P", "-m", "greenworker"]
+    return [absolute(sys.executable), "-P", "-m", "greenworker"]
 
 
 def template_text() -> str:
@@ -60,10 +60,10 @@ def drop_in_text(plan: ServicePlan) -> str:
         "[Service]",
         *_identity_lines(plan),
         "ExecStart=",
-        f"ExecStart={_command('worker', '-C', str(plan.ini_file))}",
+        f"ExecStart={_command(plan, 'worker', '-C', str(plan.ini_file))}",
         "ExecReload=",
-        f"ExecReload={_command('check-config', '--import', '-C', str(plan.ini_file))}",
-        f"ExecReload={_command('reload', '--wait', '10m')}",
+        f"ExecReload={_command(plan, 'check-config', '--import', '-C', str(plan.ini_file))}",
+        f"ExecReload={_command(plan, 'reload', '--wait', '10m')}",
         "SyslogIdentifier=%i",
         "# Tasks may use the same files as their user, except that /etc, /usr and /boot are read-only.",
         "ProtectSystem=full",
@@ -112,8 +112,9 @@ def _group_name(gid: int) -> str:
         return str(gid)
 
 
-def _command(*arguments: str) -> str:
-    words = [*program(), *arguments]
+def _command(plan: ServicePlan, *arguments: str) -> str:
+    executable, *flags = program()
+    words = [plan.inside_directory(executable), *flags, *arguments]
     if _PLAIN_WORD.fullmatch(words[0]):
         return " ".join(words)
     # systemd refuses a program with quotation marks in its path, but not such an argument.

@@ -1,6 +1,5 @@
 """A project with greenworker's own App, which names its INI file if it has one. As a program, it is the web process."""
 
-import importlib.util
 import sys
 from pathlib import Path
 
@@ -18,8 +17,8 @@ def add(x, y):
 
 @app.task(name="where")
 def where():
-    """Return the folders of the project's code and of a package."""
-    return f"{HERE.resolve()} {Path(importlib.util.find_spec('greenworker').origin).parents[5]}"
+    """Return the folders of the project's code and of its virtual environment."""
+    return f"{HERE.resolve()} {Path(sys.prefix).parent}"
 
 
 if __name__ == "__main__":

@@ -97,19 +97,25 @@ def test_a_symlink_stays_one(install, tmp_path):
     assert install("-A", "proj", "--workdir", "current").settings.worker.directory == str(tmp_path / "current")
 
 
+def test_a_script_that_has_resolved_the_symlink_gets_it_back(install, tmp_path, monkeypatch):
+    (tmp_path / "releases/1").mkdir(parents=True)
+    (tmp_path / "current").symlink_to("releases/1")
+    monkeypatch.chdir("releases/1")
+    assert install("-A", "proj").settings.worker.directory == str(tmp_path / "current")
+
+
 def test_sudo_does_not_hide_the_symlink(install, tmp_path, monkeypatch):
     (tmp_path / "release").mkdir()
-    (tmp_path / "current").symlink_to("release")
+    (tmp_path / "live").symlink_to("release")
     monkeypatch.chdir("release")
-    monkeypatch.setenv("SUDO_USER", USER)
     with subprocess.Popen(
-        ["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env={"PWD": f"{tmp_path}/current"}
+        ["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env={"PWD": f"{tmp_path}/live"}
     ) as sudo:
         sudo.stdin.write(b"started\n")
         sudo.stdin.flush()
         sudo.stdout.readline()
         monkeypatch.setattr(os, "getppid", lambda: sudo.pid)
-        assert install("-A", "proj").settings.worker.directory == str(tmp_path / "current")
+        assert install("-A", "proj").settings.worker.directory == str(tmp_path / "live")
 
 
 def test_secrets_are_masked_and_stay_out_of_the_unit(install, monkeypatch):
