@@ -19,6 +19,8 @@ EXIT_PUT_BACK = 75  # EX_TEMPFAIL: the worker stopped and requeued running tasks
 EXIT_CONFIG = 78  # EX_CONFIG: invalid settings
 EXIT_INTERRUPTED = 130  # Ctrl-C, by shell convention: 128 + the signal number
 
+MAX_SHOWN_PROBLEMS = 20  # a file of another kind has a mistake on each line
+
 
 class GreenworkerError(Exception):
     """Base class of greenworker's own errors. A command that fails with one exits with its ``exit_code``."""

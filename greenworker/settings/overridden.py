@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from greenworker.errors import MAX_SHOWN_PROBLEMS
 from greenworker.settings.environment_file import read_variables
 from greenworker.settings.ini import DROP_IN_DIRECTORY, OWN_DROP_INS, SERVICE_DIRECTORY, read_file
 from greenworker.settings.model import Settings, SettingsWarning
@@ -31,7 +32,7 @@ def find_warnings(shared: Settings, workers: Sequence[Settings]) -> Iterator[Set
         yield from _overridden(shared, own)
     for own in workers or [shared]:
         yield from _misleading(own)
-    yield from _unexpanded_variables(shared)
+    yield from _ambiguous_variables(shared)
     yield from _other_user(shared)
     for path in map(Path, shared.files):
         yield from _misplaced_drop_in(path)
@@ -144,15 +145,13 @@ def _unread_environment(path: Path, settings: Settings) -> Iterator[SettingsWarn
         yield SettingsWarning(text, f"set [worker] environment_file = {variables}, and let the service's user read it")
 
 
-def _unexpanded_variables(settings: Settings) -> Iterator[SettingsWarning]:
+def _ambiguous_variables(settings: Settings) -> Iterator[SettingsWarning]:
     file = settings.worker.environment_file
-    if file is not None and (names := read_variables(read_file(Path(file))).unexpanded):
-        text = f"In {file}, the ${{...}} in {', '.join(names)} is not expanded, unlike in python-dotenv or a shell"
-        fix = (
-            "write the value out, or put it in single quotes if it is meant that way. If the project reads this file "
-            "itself, remove it from [worker] environment_file"
-        )
-        yield SettingsWarning(text, fix)
+    found = [] if file is None else read_variables(read_file(Path(file))).ambiguous
+    for line, doubt in found[:MAX_SHOWN_PROBLEMS]:
+        text, _, fix = doubt.partition(": ")
+        fix += ". If the project reads this file itself, remove it from [worker] environment_file"
+        yield SettingsWarning(f"{file}:{line}: {text}", fix)
 
 
 def _other_user(settings: Settings) -> Iterator[SettingsWarning]:

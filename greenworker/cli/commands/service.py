@@ -122,6 +122,7 @@ def _plan(namespace: argparse.Namespace) -> ServicePlan:
     is_edited = files.is_edited(plan.ini_file)
     if not is_edited:
         plan.choose_user()
+    _refuse_ambiguous_variables(plan)
     view = None if namespace.dry_run else agreement.ask_project(plan, namespace.wait)
     if view is not None:
         agreement.add_project(plan, view)
@@ -133,6 +134,17 @@ def _plan(namespace: argparse.Namespace) -> ServicePlan:
         plan.add_defaults(view.config_sections if view else (), view.config_keys if view else ())
     plan.check_settings()
     return plan
+
+
+def _refuse_ambiguous_variables(plan: ServicePlan) -> None:
+    """Raise SettingsError if the service might read a variable differently than the project does."""
+    path = Path(plan.worker.get("environment_file", plan.environment_file))
+    problems = [f"{path}:{line}: {text}" for line, text in read_variables(read_file(path)).ambiguous]
+    if problems and path != plan.environment_file:
+        advice = f"If the project loads {path} itself, pass --environment-file {plan.environment_file} instead."
+        problems[0] = f"The service is unchanged. {advice}\n{problems[0]}"
+    if problems:
+        raise SettingsError(problems)
 
 
 def _add_present_files(plan: ServicePlan) -> None:

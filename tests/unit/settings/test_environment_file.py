@@ -1,9 +1,11 @@
 """The format of [worker] environment_file, and what the file means for the settings."""
 
+import io
 import subprocess
 from pathlib import Path
 
 import pytest
+from dotenv import dotenv_values
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -16,7 +18,7 @@ from greenworker.settings.environment_file import (
     with_variables,
     without_variables,
 )
-from greenworker.settings.ini import SourceFile
+from greenworker.settings.ini import SERVICE_DIRECTORY, SourceFile
 
 
 def read(text):
@@ -82,10 +84,29 @@ def test_senders_get_the_settings_in_the_file(tmp_path):
     assert loaded.broker.url == ("redis://file/0",)
 
 
-def test_a_reference_to_another_variable_gets_a_warning(tmp_path):
-    (tmp_path / "shop.env").write_text('A=${HOST}/x\nB=\'${HOST}\'\nC=pa$$word\nD="${HOST}"\nE="\\${HOST}"\n')
-    [warning] = load_settings(overrides={("worker", "environment_file"): f"{tmp_path}/shop.env"}, environ={}).warnings
-    assert "in A, D is not expanded" in warning.text
+@settings(derandomize=True, max_examples=1_000)
+@given(
+    st.sampled_from(["", "'", '"']),
+    st.lists(st.sampled_from([*"a n\n\\'\"`$#", "${B}", "\\\\"]), max_size=6).map("".join),
+)
+def test_a_line_that_python_dotenv_reads_differently_is_reported(quote, value):
+    text = f"A={quote}{value}{quote}\nZ='last'\n"
+    found = read(text)
+    if not found.problems and "''" not in text and '""' not in text:
+        assert bool(found.ambiguous) == (found.values != dotenv_values(stream=io.StringIO(text)))
+
+
+def test_an_ambiguous_line_is_a_warning_with_its_place_and_without_its_value(tmp_path):
+    (tmp_path / "shop.env").write_text('A=${HOST}/x\nB=pa$$word\nC=CORP\\hunter2\nD="hunter2\\n"\nE="a\\\\b"\n')
+    loaded = load_settings(overrides={("worker", "environment_file"): f"{tmp_path}/shop.env"}, environ={})
+    assert [each.text.split(": ")[0] for each in loaded.warnings] == [f"{tmp_path}/shop.env:{n}" for n in (1, 3, 4)]
+    assert "hunter2" not in str(loaded.warnings)
+
+
+def test_what_the_installer_writes_is_not_ambiguous():
+    line = format_variable("A", "${HOST} `id` \\n")
+    found = read_variables(SourceFile(SERVICE_DIRECTORY / "shop.env", f"{line}\nB='${{HOST}}'\nC=CORP\\svc\n"))
+    assert [number for number, _ in found.ambiguous] == [3]
 
 
 def test_a_missing_file_is_an_error(tmp_path):

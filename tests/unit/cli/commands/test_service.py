@@ -85,6 +85,13 @@ def test_an_invalid_flag_is_refused(install):
     assert "[worker] concurrency" in preview.errors
 
 
+def test_an_ambiguous_environment_file_is_refused(install, tmp_path):
+    (tmp_path / ".env").write_text("A=1\nLOGIN=CORP\\svc\n")
+    preview = install("-A", "proj", "--environment-file", ".env")
+    assert (preview.code, preview.files) == (78, {})
+    assert f"{tmp_path}/.env:2: python-dotenv and systemd read the backslashes in LOGIN" in preview.errors
+
+
 def test_a_directory_of_root_needs_an_explicit_user(install):
     preview = install("-A", "proj", "--workdir", "/usr", user=())
     assert preview.code == 64
