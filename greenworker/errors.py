@@ -35,7 +35,9 @@ class SettingsError(GreenworkerError):
 
     def __init__(self, problems: Sequence[str]) -> None:
         self.problems = tuple(problems)
-        super().__init__("\n".join(self.problems))
+        more = len(self.problems) - MAX_SHOWN_PROBLEMS
+        rest = [f"and {more:,} more, which are not shown"] if more > 0 else []
+        super().__init__("\n".join([*self.problems[:MAX_SHOWN_PROBLEMS], *rest]))
 
 
 class UsageError(GreenworkerError):

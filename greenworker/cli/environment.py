@@ -53,6 +53,7 @@ def _leave_root(user: str, directory: str | None, files: Sequence[Path]) -> dict
         raise SettingsError([str(exc)]) from None
     if account.pw_uid == 0:
         return {}
+    files = [file for file in files if os.path.isfile(file)]  # noqa: PTH113 - load_settings reports the others
     try:
         switch_user(account, account.pw_gid)
     except PermissionError:

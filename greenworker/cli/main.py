@@ -134,7 +134,7 @@ def _run_command(name: str, arguments: Sequence[str], findings: Sequence[PatchFi
         with SchemaChanges.allowed_if(not only_looks):
             return int(command.run(namespace))
     except SettingsError as exc:
-        print_stderr("\n".join(exc.problems))  # each starts with its own FILE:LINE
+        print_stderr(str(exc))  # each line starts with its own FILE:LINE
         return exc.exit_code
     except GreenworkerError as exc:
         print_stderr(f"greenworker {name}: {exc}")

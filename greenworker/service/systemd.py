@@ -25,6 +25,8 @@ STOP_TIMEOUT_EXTENSION = 30.0
 # Seconds after which a worker that has its project, but no broker, counts as started. The boot waits for that.
 BROKER_TIMEOUT = 5.0
 WAITING_FOR_BROKER = "waiting for the broker"
+CRASHING = "its workers keep crashing"
+FAILED = "its worker failed to start"
 
 
 class ReloadState(enum.StrEnum):
@@ -84,7 +86,9 @@ class SystemdNotifier:
 
         backend.original("_thread", "start_new_thread")(run_with_restart_native, (backend, "systemd", serve))
 
-    def notify(self, report: Report, *, alive: bool = True, is_loaded: bool = True, note: str = "") -> None:
+    def notify(
+        self, report: Report, *, alive: bool = True, is_loaded: bool = True, note: str = "", is_crashing: bool = False
+    ) -> None:
         """Send the status with ``note``, and with ``alive`` ping systemd's watchdog. Call this every second.
 
         ``is_loaded`` says whether the project has been imported.
@@ -93,7 +97,8 @@ class SystemdNotifier:
             return
         if is_loaded and self._loaded_at is None:
             self._loaded_at = time.monotonic()
-        fields = [f"STATUS={self._status(report)}{note if report.ready else ''}"]
+        status = f"{CRASHING}, see the log" if is_crashing else self._status(report, is_loaded=is_loaded)
+        fields = [f"STATUS={status}{note if report.ready else ''}"]
         if alive:
             fields.append("WATCHDOG=1")
         self._previous = report
@@ -110,14 +115,19 @@ class SystemdNotifier:
         if self.reload_address:
             self._send(self.reload_address, ReloadState.of(report))
 
+    def notify_failure(self) -> None:
+        """Replace the last status, which systemd goes on showing until the next start."""
+        if self.address:
+            self._send(self.address, f"STATUS={FAILED}, see the log")
+
     def _has_waited_for_broker(self) -> bool:
         return self._loaded_at is not None and time.monotonic() - self._loaded_at >= BROKER_TIMEOUT
 
-    def _status(self, report: Report) -> str:
+    def _status(self, report: Report, *, is_loaded: bool) -> str:
         if not report.ready and not report.ending:
             if report.reloading:
                 return "restarting"
-            return "importing the project" if self._loaded_at is None else WAITING_FOR_BROKER
+            return WAITING_FOR_BROKER if is_loaded else "importing the project"
         if report.is_disconnected and not report.ending:
             return f"{WAITING_FOR_BROKER}, {report.running:,} running"
         rate = max(0, report.started - self._previous.started) / REPORT_INTERVAL

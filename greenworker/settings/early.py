@@ -42,8 +42,6 @@ def find_surroundings(argv: Sequence[str], environ: Mapping[str, str]) -> Surrou
         paths = config_paths(_parse_flags(_POOL, argv).config_files, environ)
     except argparse.ArgumentError:
         return None
-    if not all(map(os.path.isfile, paths)):  # a pipe, as from -C <(...), can be read only once
-        return None
     values = [_value(ROW_BY_NAME["worker", key], argv, environ) for key in Surroundings._fields[1:]]
     return Surroundings(paths, *values) if paths or any(values) else None
 

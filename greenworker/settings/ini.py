@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import re
+import stat
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -23,6 +24,7 @@ BASE_CONFIG = ("worker", "base_config")
 DROP_IN_DIRECTORY = "conf.d"  # for all files beside it
 OWN_DROP_INS = ".d"  # appended to a file's name, for the directory that belongs to that file alone
 SERVICE_DIRECTORY = Path("/etc/greenworker")  # has the files of the systemd services
+MAX_FILE_BYTES = 1024 * 1024
 
 _SECTION = re.compile(r"\[\s*([^\[\]\s][^\[\]]{0,300}?)\s*\]")
 # A task name may contain brackets, but "] #" is a comment in the wrong place.
@@ -110,6 +112,8 @@ def _read_ini_file(path: Path) -> SourceFile:
 def read_file(path: Path, named_by: str = "the settings") -> SourceFile:
     """Read a UTF-8 text file. ``named_by`` says where its path comes from, in case it is missing."""
     try:
+        if problem := _unsuitable(path):
+            return SourceFile(path, None, problem)
         content = path.read_bytes()
     except (OSError, ValueError) as error:  # ValueError: a NUL in the name
         return SourceFile(path, None, _cannot_read(error, named_by))
@@ -119,6 +123,18 @@ def read_file(path: Path, named_by: str = "the settings") -> SourceFile:
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         return SourceFile(path, None, "expected UTF-8 text, got invalid bytes; save the file as UTF-8", line)
+
+
+def _unsuitable(path: Path) -> str:
+    """Return why a file must not be opened, or "". Raise OSError if it is missing."""
+    status = path.stat()
+    if not (stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode) or str(path) == os.devnull):
+        return (
+            "expected a regular file, got a pipe or a device: settings are read more than once, so save them to a file"
+        )
+    if status.st_size > MAX_FILE_BYTES and stat.S_ISREG(status.st_mode):
+        return f"expected settings of at most {MAX_FILE_BYTES:,} bytes, got {status.st_size:,}: check the file's name"
+    return ""
 
 
 def _cannot_read(error: OSError | ValueError, named_by: str) -> str:

@@ -13,6 +13,7 @@ Rules:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import stat
@@ -29,7 +30,8 @@ if sys.platform != "win32":
 
 logger = logging.getLogger(__name__)
 
-DIRECTORY_MODE, FILE_MODE = 0o750, 0o640
+DIRECTORY_MODE, FILE_MODE = 0o700, 0o600
+OLD_FILE_MODE = 0o640  # of files that were created up to 0.11.0
 GROUP_DIRECTORY_MODE, GROUP_FILE_MODE = 0o2770, 0o660
 WAKE_SUFFIX = ".wake"
 
@@ -140,6 +142,10 @@ def _create_file(path: Path, gid: int | None) -> None:
             and (status.st_gid != gid or status.st_mode & 0o777 != mode)
         ):
             _grant(path, gid, mode)
+        elif gid is None and status.st_uid == os.geteuid() and stat.S_IMODE(status.st_mode) == OLD_FILE_MODE:
+            for suffix in "", "-wal", "-shm":
+                with contextlib.suppress(FileNotFoundError):  # SQLite removes the last two when it closes the file
+                    Path(f"{path}{suffix}").chmod(mode)
         return
     try:
         if gid is not None:

@@ -35,7 +35,7 @@ from greenworker.supervisor import orphans
 from greenworker.supervisor.child import Child
 from greenworker.supervisor.launcher import Spawn, become_subreaper, fork, launch
 from greenworker.supervisor.plan import postponers
-from greenworker.supervisor.reconciler import Reconciler, describe_postponement
+from greenworker.supervisor.reconciler import STABLE_AFTER, Reconciler, describe_postponement
 from greenworker.supervisor.table import Generation, Role, State
 
 logger = logging.getLogger(__name__)
@@ -102,6 +102,8 @@ class Supervisor:
             deadline = time.monotonic() + TEMPLATE_EXIT_TIMEOUT + STACK_DUMP_DELAY
             while self._table.entries and time.monotonic() < deadline:  # templates run the project's exit handlers
                 self.run_once(signal_fd)
+        if self._reconciler.exit_code and not self._ready:
+            self.service.notify_failure()
         return self._reconciler.exit_code
 
     def run_once(self, signal_fd: int) -> None:
@@ -153,7 +155,13 @@ class Supervisor:
             self.last_report = self.report()
             is_loaded = any(child.report.name for child in self.workers)
             note = "" if self._single_worker else self._describe_generations()
-            self.service.notify(self.last_report, is_loaded=is_loaded, note=note)
+            self.service.notify(self.last_report, is_loaded=is_loaded, note=note, is_crashing=self._is_crashing(now))
+
+    def _is_crashing(self, now: float) -> bool:
+        """Return whether no worker is ready or has lived for long, after several crashes in a row."""
+        if self._stopping or any(each.report.ready or now - each.started_at > STABLE_AFTER for each in self.workers):
+            return False
+        return any(backoff.failures > 1 for backoff in self._table.current.restarts.values())
 
     def _describe_generations(self) -> str:
         failed = self._reconciler.failed

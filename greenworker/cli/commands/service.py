@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import copy
 import os
 import re
 import shlex
@@ -11,7 +12,7 @@ from pathlib import Path
 
 from greenworker.base.units import MINUTE, format_duration
 from greenworker.cli.celery_flags import add_celery_flags
-from greenworker.cli.installer import agreement, celery_unit, files, processes, steps, texts
+from greenworker.cli.installer import agreement, celery_unit, files, listing, processes, steps, texts
 from greenworker.cli.installer.files import ServiceFile
 from greenworker.cli.installer.plan import STATE_DIRECTORY, ServicePlan, absolute
 from greenworker.cli.output import print_stderr
@@ -22,7 +23,7 @@ from greenworker.settings.environment_file import read_variables
 from greenworker.settings.ini import read_file, read_files
 from greenworker.settings.sources import from_overrides
 
-SUMMARY = "Install a project's worker as a systemd service, or uninstall it."
+SUMMARY = "Install a project's worker as a systemd service, list such services, or uninstall one."
 DESCRIPTION = """\
 Run "service install NAME" with sudo in the project's directory, and add the worker's flags. It installs the service
 greenworker@NAME, starts it, and enables it at boot. The service uses this virtual environment and this directory, and
@@ -31,7 +32,9 @@ At the end, it checks that the tasks which the project sends reach the service.
 
 A second run adds its flags to the earlier ones, and reloads the service. It never replaces an edited file.
 
-"service uninstall NAME" stops and removes the service. It keeps the settings and the state."""
+"service uninstall NAME" stops and removes the service. It keeps the settings and the state.
+
+"service list" shows each service's state, project and queues."""
 EPILOG = """\
 exit codes:
    0  the worker takes the project's tasks
@@ -52,9 +55,9 @@ NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.usage = "%(prog)s install NAME [-A APP] [OPTIONS]\n       %(prog)s uninstall NAME"
-    parser.add_argument("action", choices=("install", "uninstall"), help="what to do")
-    parser.add_argument("name", metavar="NAME", help="the name of the service, such as shop")
+    parser.usage = "%(prog)s install NAME [-A APP] [OPTIONS]\n       %(prog)s uninstall NAME\n       %(prog)s list"
+    parser.add_argument("action", choices=("install", "uninstall", "list"), help="what to do")
+    parser.add_argument("name", nargs="?", default="", metavar="NAME", help="the name of the service, such as shop")
     parser.add_argument(
         "--from", dest="unit", metavar="UNIT", help="take the user, directory, environment and flags from Celery's unit"
     )
@@ -81,12 +84,16 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(namespace: argparse.Namespace) -> int:
     """Install or uninstall the service, and return the exit code."""
+    if namespace.action == "list":
+        processes.require_systemd()
+        return listing.list_services()
     if not NAME.fullmatch(namespace.name):
         raise UsageError(f"NAME: expected letters, digits, - and _, such as shop, got {namespace.name!r}")
     if problems := [problem for value in from_overrides(flag_values(namespace)) if (problem := value.convert()[1])]:
         raise SettingsError([str(problem) for problem in problems])
     if not namespace.dry_run:
-        processes.require_root_and_systemd()
+        processes.require_systemd()
+        processes.require_root()
     os.umask(0o022)  # the service must be able to enter the new directories, whatever root's umask is
     if namespace.action == "uninstall":
         return _uninstall(ServicePlan(namespace.name), namespace)
@@ -119,6 +126,7 @@ def _plan(namespace: argparse.Namespace) -> ServicePlan:
     plan.add_flags(namespace)
     if plan.ini_file.exists():
         _add_present_files(plan)
+        files.keep_extra_lines(plan)
     is_edited = files.is_edited(plan.ini_file)
     if not is_edited:
         plan.choose_user()
@@ -155,6 +163,7 @@ def _add_present_files(plan: ServicePlan) -> None:
     own = (each for each in sources if each.path.is_relative_to(plan.ini_file.parent))  # root trusts no base_config
     present.add_files(own)
     _require_same_project(plan, present)
+    plan.previous = copy.deepcopy(present)
     plan.previous_user = files.installed_user(plan)
     if not is_edited:
         if not _has_symlink(present.worker["directory"]):  # the same place, but a deploy may switch this path

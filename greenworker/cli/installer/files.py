@@ -21,6 +21,7 @@ from pathlib import Path
 from greenworker.base.records import record
 from greenworker.cli.installer import texts
 from greenworker.cli.installer.plan import ServicePlan
+from greenworker.cli.output import print_stderr
 from greenworker.errors import GreenworkerError
 
 UNIT_DIRECTORY = Path("/etc/systemd/system")
@@ -50,6 +51,23 @@ def installed_user(plan: ServicePlan) -> str | None:
     """Return the user that the service's present drop-in names, if it has one."""
     found = re.search(r"^User=(.+)", _content(drop_in_directory(plan) / DROP_IN) or "", re.MULTILINE)
     return found[1] if found else None
+
+
+def keep_extra_lines(plan: ServicePlan) -> None:
+    """Add to ``plan`` what earlier runs have written for --from, --gid and --umask, unless it sets that anew."""
+    path = drop_in_directory(plan) / EXTRA_DROP_IN
+    if is_edited(path):
+        return
+    given = {line.partition("=")[0] for lines in plan.unit.values() for line in lines}
+    section = ""
+    for line in (present_text(path) or "").splitlines():
+        key, _, value = line.partition("=")
+        if line.startswith("["):
+            section = line.strip("[]")
+        elif key == "Group":
+            plan.group = plan.group or value
+        elif key not in given:
+            plan.unit[section].append(line)
 
 
 def files_of(plan: ServicePlan) -> list[ServiceFile]:
@@ -110,9 +128,17 @@ def write(file: ServiceFile, plan: ServicePlan) -> None:
 
 
 def let_service_read_settings(plan: ServicePlan) -> None:
-    """Give the private files that exist to the service's user, who may be another than when they were written."""
+    """Give the private files that exist to the service's present user and ``file_group``.
+
+    An INI file that everyone may read stays so, because senders may depend on that. A symlink leads to another's file.
+    """
     for path in plan.ini_file, plan.environment_file:
-        if path.exists() and not path.stat().st_mode & stat.S_IROTH:
+        if not path.exists() or path.is_symlink():
+            continue
+        is_public = bool(path.stat().st_mode & stat.S_IROTH)
+        if is_public and path == plan.environment_file:
+            print_stderr(f"Note: Everyone could read {path}. From now on, only the service and its file_group can.")
+        if not is_public or path == plan.environment_file:
             _let_only_service_read(path, plan)
 
 

@@ -41,7 +41,8 @@ class ServicePlan:
     variables: dict[str, str] = field(default_factory=dict)
     unit: dict[str, list[str]] = field(default_factory=lambda: {"Unit": [], "Service": []})
     group: str | None = None  # instead of the user's own
-    previous_user: str | None = None  # if the service is installed already
+    previous: ServicePlan | None = None  # what its files say, if it is installed already
+    previous_user: str | None = None  # the one in its present unit
     project_file: str | None = None  # by which the project's senders find the service
     notes: list[str] = field(default_factory=list)
 
@@ -82,6 +83,15 @@ class ServicePlan:
         """The service's group. systemd gives the state directory to it at each start, so ``file_group`` comes first."""
         name = self.file_group or self.group
         return self.account.pw_gid if name is None else find_group(name, "the service's group").gr_gid
+
+    @property
+    def needs_restart(self) -> bool:
+        """Whether settings change that a reload does not apply."""
+
+        def fixed(plan: ServicePlan) -> object:
+            return plan.sections.get("http", {}), any(header.startswith("worker ") for header in plan.sections)
+
+        return self.previous is not None and fixed(self.previous) != fixed(self)
 
     def add_settings(self, values: Mapping[tuple[str, str], str]) -> None:
         for (section, key), text in values.items():

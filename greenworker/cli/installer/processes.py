@@ -14,7 +14,7 @@ from greenworker.base.units import format_duration
 from greenworker.cli.installer.plan import ServicePlan
 from greenworker.cli.installer.texts import program
 from greenworker.errors import GreenworkerError, UsageError
-from greenworker.service.systemd import WAITING_FOR_BROKER
+from greenworker.service.systemd import CRASHING, WAITING_FOR_BROKER
 
 SYSTEMCTL_TIMEOUT = 60.0  # seconds, like the next two
 POLL_INTERVAL = 0.2
@@ -38,7 +38,7 @@ class UnitState:
 
     @property
     def has_exited(self) -> bool:
-        return self.is_stopped or self.substate.startswith("auto-restart")
+        return self.is_stopped or self.substate.startswith("auto-restart") or self.status.startswith(CRASHING)
 
     @property
     def is_consuming(self) -> bool:
@@ -53,10 +53,14 @@ class UnitState:
         return self.active == "active" and self.status.startswith(WAITING_FOR_BROKER)
 
 
-def require_root_and_systemd() -> None:
-    """Raise UsageError unless this process can manage the system's services."""
+def require_systemd() -> None:
+    """Raise UsageError unless the machine runs systemd."""
     if not Path("/run/systemd/system").is_dir():  # see sd_booted(3)
         raise UsageError("expected a machine that runs systemd, and this one does not. --dry-run works without it")
+
+
+def require_root() -> None:
+    """Raise UsageError unless this process can manage the system's services."""
     if os.geteuid() != 0:
         raise UsageError(f"expected root's rights. Run it as: sudo {' '.join(program())} service ...")
 

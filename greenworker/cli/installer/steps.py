@@ -19,8 +19,7 @@ def write_and_check(plan: ServicePlan, changed: Sequence[ServiceFile], timeout: 
     previous = {file.path: files.present_text(file.path) for file in changed}
     for file in changed:
         files.write(file, plan)
-    if plan.previous_user != plan.worker["user"]:
-        files.let_service_read_settings(plan)
+    files.let_service_read_settings(plan)
     try:
         summary = _check(plan, timeout)
     except GreenworkerError:
@@ -63,10 +62,9 @@ def _undo(plan: ServicePlan, changed: Sequence[ServiceFile], previous: dict[Path
             file.path.unlink()
     with contextlib.suppress(OSError):  # it has other files
         files.drop_in_directory(plan).rmdir()
-    if plan.previous_user not in (None, plan.worker["user"]):
-        files.let_service_read_settings(
-            replace(plan, sections={**plan.sections, "worker": {"user": plan.previous_user}})
-        )
+    if plan.previous is not None:
+        user = plan.previous_user or plan.previous.worker["user"]
+        files.let_service_read_settings(replace(plan, sections={**plan.previous.sections, "worker": {"user": user}}))
 
 
 def apply(plan: ServicePlan, changed: Sequence[ServiceFile], timeout: float) -> int:
@@ -76,11 +74,11 @@ def apply(plan: ServicePlan, changed: Sequence[ServiceFile], timeout: float) -> 
     state = processes.unit_state(unit)
     has_new_unit = any(file.path.is_relative_to(files.UNIT_DIRECTORY) for file in changed)
     is_running = state.is_consuming or state.is_reloading  # systemd runs one reload after the other
-    if is_running and not has_new_unit:
+    if is_running and not (has_new_unit or plan.needs_restart):
         processes.systemctl("enable", unit)
         return _reload(unit, timeout)
     if is_running:
-        print(f"The unit has changed, so {unit} restarts. It takes no new tasks until the running ones have finished.")
+        print(f"A reload cannot apply this, so {unit} restarts, and takes no new tasks until the running ones finish.")
     return _start(plan, timeout)
 
 
@@ -119,17 +117,17 @@ def _start(plan: ServicePlan, timeout: float) -> int:
 
 
 def uninstall(plan: ServicePlan, timeout: float) -> int:
-    """Stop and disable the service, remove its drop-ins unless they were edited, and return the exit code."""
+    """Stop and disable the service, remove its drop-in unless it was edited, and return the exit code."""
     unit = plan.unit_name
     processes.systemctl("disable", unit)
     if not processes.stop(unit, timeout):
         print_stderr(f"{unit} is disabled, but still finishes its tasks. Run this command again afterwards.")
         return EXIT_UNAVAILABLE
     directory = files.drop_in_directory(plan)
-    for path in directory / files.DROP_IN, directory / files.EXTRA_DROP_IN, plan.pointer_file:
+    for path in directory / files.DROP_IN, plan.pointer_file:
         if not files.is_edited(path):
             path.unlink(missing_ok=True)
-    with contextlib.suppress(OSError):  # it has the operator's files, and is listed below
+    with contextlib.suppress(OSError):  # it has other settings, and is listed below
         directory.rmdir()
     processes.systemctl("daemon-reload")
     kept = (plan.ini_file, plan.environment_file, STATE_DIRECTORY / plan.name, directory)

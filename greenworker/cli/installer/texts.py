@@ -12,6 +12,7 @@ from pathlib import Path
 
 import greenworker
 from greenworker.cli.installer.plan import STATE_DIRECTORY, ServicePlan, absolute
+from greenworker.cli.users import find_group
 from greenworker.errors import GreenworkerError
 from greenworker.settings.environment_file import format_variable
 from greenworker.settings.secrets import MASK, has_password, mask
@@ -71,6 +72,8 @@ def drop_in_text(plan: ServicePlan) -> str:
         "PrivateTmp=no",
         "RemoveIPC=no",
     ]
+    if not plan.file_group:  # or the other members of the user's group could replace the broker's file
+        lines.append("StateDirectoryMode=0700")
     if "environment_file" in plan.worker:
         lines += ["# The worker reads its environment file itself, and again at each reload.", "EnvironmentFile="]
     if libraries := plan.variables.get("LD_LIBRARY_PATH"):  # Python may need it before it can read that file
@@ -81,10 +84,11 @@ def drop_in_text(plan: ServicePlan) -> str:
 def extra_drop_in_text(plan: ServicePlan) -> str:
     """Return the lines that come from an old unit or from flags such as --umask, if there are any."""
     service = list(plan.unit["Service"])
-    if plan.group is not None and not plan.file_group:
-        service.append(f"Group={_group_name(plan.gid)}")
+    if plan.group is not None:  # Group= belongs to file_group, if there is one
+        key = "SupplementaryGroups" if plan.file_group else "Group"
+        service.append(f"{key}={_group_name(find_group(plan.group, '--gid').gr_gid)}")
     sections = {"Unit": plan.unit["Unit"], "Service": service}
-    return "".join("\n".join([f"[{name}]", *lines, ""]) for name, lines in sections.items() if lines)
+    return "".join("\n".join([f"[{name}]", *dict.fromkeys(lines), ""]) for name, lines in sections.items() if lines)
 
 
 def _identity_lines(plan: ServicePlan) -> Iterator[str]:

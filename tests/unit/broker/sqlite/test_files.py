@@ -49,10 +49,13 @@ def path(tmp_path: Path) -> Path:
 
 def test_worker_creates_files_writable_only_by_owner(path: Path) -> None:
     store = create(path)
-    assert mode(path.parent) == 0o750
-    assert mode(path) == 0o640
-    assert mode(path.with_name("greenworker.db.wake")) == 0o750
-    assert mode(path.with_name("greenworker.db-wal")) == 0o640
+    assert mode(path.parent) == 0o700
+    assert mode(path) == 0o600
+    assert mode(path.with_name("greenworker.db.wake")) == 0o700
+    assert mode(path.with_name("greenworker.db-wal")) == 0o600
+    path.chmod(0o640)  # as 0.11.0 has left it
+    QueueStore(path, create=True).close()
+    assert mode(path) == 0o600
     store.close()
 
 
