@@ -38,8 +38,8 @@ def require_access(service: Path) -> None:
     if service.exists() and not os.access(service, os.R_OK):
         problem = (
             f"{service}: this project's tasks go to the broker of the service greenworker@{service.stem}, whose "
-            f"settings user {os.getuid()} may not read. Name a group of that user with: greenworker service install "
-            f"{service.stem} --broker-file-group GROUP. Or name a broker in the project itself"
+            f"settings this user (id {os.getuid()}) may not read. Name a group of that user with: greenworker "
+            f"service install {service.stem} --broker-file-group GROUP. Or name a broker in the project itself"
         )
         raise NoCredentialsError([problem])
 

@@ -237,6 +237,8 @@ def settings_warnings(settings: Settings) -> tuple[str, ...]:
             for key in ("max_tasks", "max_memory", "max_age")
             if not settings.origin("worker", key).is_default
         )
+    if settings.worker.base_config is not None and settings.origin("worker", "base_config").kind != "file":
+        ignored += ("[worker] base_config has an effect only in an INI file; name both files with -C instead",)
     soft, hard = settings.task.soft_time_limit, settings.task.time_limit
     if soft and hard and soft > hard:
         ignored += (

@@ -102,7 +102,7 @@ def _read_drop_ins(directory: Path) -> list[SourceFile]:
 
 
 def _read_ini_file(path: Path) -> SourceFile:
-    named_by = "-C/--config or GREENWORKER_CONFIG, [worker] base_config or the app's config option"
+    named_by = "-C/--config or GREENWORKER_CONFIG, or the app's config option"
     is_name = len(path.parts) == 1 and not path.suffix
     if is_name and (services := sorted(file.stem for file in SERVICE_DIRECTORY.glob("*.ini"))):
         named_by += f". The services in {SERVICE_DIRECTORY} are {', '.join(services)}"

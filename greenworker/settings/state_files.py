@@ -136,16 +136,13 @@ def _create_file(path: Path, gid: int | None) -> None:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     except FileExistsError:
         status = path.stat()
-        if (
-            gid is not None
-            and status.st_uid == os.geteuid()
-            and (status.st_gid != gid or status.st_mode & 0o777 != mode)
-        ):
+        present = stat.S_IMODE(status.st_mode)
+        is_wrong = present == OLD_FILE_MODE if gid is None else (status.st_gid, present) != (gid, mode)
+        if is_wrong and status.st_uid == os.geteuid():
             _grant(path, gid, mode)
-        elif gid is None and status.st_uid == os.geteuid() and stat.S_IMODE(status.st_mode) == OLD_FILE_MODE:
-            for suffix in "", "-wal", "-shm":
-                with contextlib.suppress(FileNotFoundError):  # SQLite removes the last two when it closes the file
-                    Path(f"{path}{suffix}").chmod(mode)
+            for suffix in "-wal", "-shm":
+                with contextlib.suppress(OSError):  # they exist only while the file is open, and may be a sender's
+                    _grant(Path(f"{path}{suffix}"), gid, mode)
         return
     try:
         if gid is not None:

@@ -42,6 +42,7 @@ def test_later_flags_take_effect_and_earlier_ones_stay(told: dict[str, str]) -> 
     assert told["with HTTP"] == "0 listens"
     assert told["another umask"] == told["installed again"] == "0 mail 0077"
     assert told["with a group"] == "0 5"
+    assert told["its user, who is no member"] == "5 no"
 
 
 def test_services_are_listed(told: dict[str, str]) -> None:

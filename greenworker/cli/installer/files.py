@@ -145,20 +145,25 @@ def let_service_read_settings(plan: ServicePlan) -> None:
 def _let_only_service_read(path: Path, plan: ServicePlan) -> None:
     """The members of ``file_group`` may read too, because senders need the settings to find the embedded broker."""
     account = plan.account
-    if plan.file_group or _is_only_member(account):
+    gid = plan.gid if plan.file_group else account.pw_gid
+    is_member = account.pw_uid == 0 or gid in os.getgrouplist(account.pw_name, account.pw_gid)
+    if is_member if plan.file_group else _is_only_member(account):
         with contextlib.suppress(OSError):  # it has none
             os.removexattr(path, _ACL_ATTRIBUTE)
-        os.chown(path, 0, plan.gid if plan.file_group else account.pw_gid)
+        os.chown(path, 0, gid)
         path.chmod(0o640)
         return
-    entries = ((_OWNER, 6, 0), (_NAMED_USER, 4, account.pw_uid), (_GROUP, 0, 0), (_MASK, 4, 0), (_OTHERS, 0, 0))
+    os.chown(path, 0, gid if plan.file_group else 0)
+    group = (_GROUP, 4 if plan.file_group else 0, 0)
+    entries = ((_OWNER, 6, 0), (_NAMED_USER, 4, account.pw_uid), group, (_MASK, 4, 0), (_OTHERS, 0, 0))
     acl = struct.pack("<I", _ACL_VERSION) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
     try:
         os.setxattr(path, _ACL_ATTRIBUTE, acl)
     except OSError as exc:
+        fix = f"Add that user to {plan.file_group}" if plan.file_group else "Give that user a group of their own"
         raise GreenworkerError(
-            f"cannot keep {path.name} from the other members of {account.pw_name}'s group, because its file system "
-            f"refuses ACLs ({exc.strerror}). Give that user a group of their own"
+            f"cannot let {account.pw_name} read {path.name} without the rest of their group, because its file system "
+            f"refuses ACLs ({exc.strerror}). {fix}"
         ) from None
 
 

@@ -32,6 +32,8 @@ _TEXTS = {
     "state_directory": "/srv/state of things",
     "directory": "/srv/my shop",
     "environment_file": "/dev/null",
+    "base_config": "/dev/null",
+    "take_over": "/srv/old shop/app.py",
     "user": "www-data",
     "default_queue": "orders",
     "file_group": "www-data",
