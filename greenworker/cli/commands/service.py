@@ -235,7 +235,8 @@ def _print_next_steps(plan: ServicePlan, summary: str, old_unit: str | None) -> 
         "Check it, and get advice": f"sudo {shlex.join(texts.program())} doctor -C {plan.name}",
     }
     if old_unit is not None:
-        commands["Stop Celery's worker"] = f"sudo systemctl disable --now {shlex.quote(Path(old_unit).name)}"
+        restart = f" && sudo systemctl restart {plan.unit_name}" if plan.restart_after_old_unit else ""
+        commands["Stop Celery's worker"] = f"sudo systemctl disable --now {shlex.quote(Path(old_unit).name)}{restart}"
     print("", *(f"  {purpose + ':':<28}{command}" for purpose, command in commands.items()), sep="\n")
     if re.search(rf"broker +sqlite:/+{STATE_DIRECTORY}", summary) and not plan.file_group:
         print(

@@ -3,36 +3,37 @@
 from __future__ import annotations
 
 import argparse
-import itertools
 import re
 from collections.abc import Mapping, Sequence
-from pathlib import Path
+from dataclasses import replace
 
+from greenworker.base.units import format_duration
 from greenworker.cli.celery_flags import add_celery_flags
-from greenworker.cli.installer.plan import ServicePlan
-from greenworker.cli.installer.processes import run_as_service
+from greenworker.cli.installer.old_unit import OldUnit
+from greenworker.cli.installer.old_workers import OldCommand, find_commands
+from greenworker.cli.installer.plan import ServicePlan, absolute
+from greenworker.cli.installer.processes import require_root, require_systemd, run_as_service
 from greenworker.cli.installer.texts import program
-from greenworker.cli.installer.unit_files import UnitFile
 from greenworker.cli.order import command_first
 from greenworker.errors import UsageError
 from greenworker.settings import named_workers
 from greenworker.settings.command_line import add_arguments, config_files, flag_values
 from greenworker.settings.ini import read_ini
+from greenworker.settings.kinds import MAX_DURATION
 
 Values = dict[tuple[str, str], str]
 
 # Lines that mean the same in the new unit
-COPIED_KEYS = {
-    "Unit": ("After", "Wants", "Requires", "RequiresMountsFor"),
-    "Service": ("SupplementaryGroups", "UMask", "Nice", "CPUQuota", "MemoryHigh", "MemoryMax", "LoadCredential"),
-}
+COPIED_KEYS = re.compile(
+    r"After|Wants|Requires|RequiresMountsFor|SupplementaryGroups|UMask|Nice|CPUQuota|Memory(High|Max)|Limit[A-Z]+|"
+    r"LoadCredential(Encrypted)?|RuntimeDirectoryMode"
+)
 # Lines that are read here, or that describe how Celery's process starts and stops
 REPLACED_KEYS = re.compile(
-    r"Description|Documentation|WantedBy|User|Group|WorkingDirectory|Environment(File)?|Type|PIDFile|"
-    r"Exec(Start|Stop|Reload)|Restart\w*|Kill(Mode|Signal)|StartLimit\w+|RuntimeDirectory\w*|SyslogIdentifier"
+    r"Description|Documentation|WantedBy|User|Group|WorkingDirectory|(Pass|Unset)?Environment(File)?|Type|PIDFile|"
+    r"Exec(Start|Stop|Reload)|Restart\w*|RemainAfterExit|Kill(Mode|Signal)|StartLimit\w+|Timeout(Start|Stop)?Sec|"
+    r"RuntimeDirectory(Preserve)?|SyslogIdentifier"
 )
-COMMAND_VARIABLES = re.compile(r"CELERYD_\w+|CELERYBEAT_\w+|CELERY_BIN|CELERY_APP")  # from Celery's documentation
-SHELL_OPERATOR = re.compile(r"\d?[<>|&;].*")
 # The settings that the old and the new worker cannot share while both run
 LEFT_OUT = {
     ("worker", "name"): "Left out the node name, which the old worker still uses. The new one begins with {name}.",
@@ -46,52 +47,77 @@ LEFT_OUT = {
 
 def add_unit(plan: ServicePlan, name: str) -> None:
     """Add the user, directory, environment and flags of a unit to ``plan``. Raise UsageError if it runs no worker."""
-    unit = UnitFile(name)
-    variables = unit.variables()
-    if directory := unit.last("WorkingDirectory"):
-        plan.worker["directory"] = directory.removeprefix("-")
-    if "CELERY_APP" in variables:
-        plan.worker["app"] = variables["CELERY_APP"]
-    plan.group = unit.last("Group")
-    if user := unit.last("User"):
-        plan.worker["user"] = user
-    plan.variables |= {key: value for key, value in variables.items() if not COMMAND_VARIABLES.fullmatch(key)}
-    if plan.variables and (files := unit.lines("EnvironmentFile")):
-        copied = " and ".join(file.removeprefix("-") for file in files)
+    require_systemd()
+    require_root()
+    unit = OldUnit(name)
+    commands, others = find_commands(unit)
+    add_commands(plan, unit.name, commands)
+    if others:
+        plan.notes.append(f"Left out these other programs of {unit.name}, which stop with it: {', '.join(others)}.")
+    plan.group = plan.group or unit.properties["Group"] or None
+    if files := [path for path, _ in unit.properties["EnvironmentFiles"]]:
+        copied = " and ".join(files)
         plan.notes.append(f"The variables of {copied} are copied. From now on, change them in {plan.environment_file}.")
     _add_unit_lines(plan, unit)
-    _add_nodes(plan, _worker_arguments(plan, unit.name, unit.command(variables)))
-    if plan.worker.get("user") in (None, "root", "0"):
-        plan.worker.pop("user", None)
-        plan.notes.append(f"{unit.name} runs as root. The new service does so only with --user root.")
 
 
-def _add_unit_lines(plan: ServicePlan, unit: UnitFile) -> None:
+def _add_unit_lines(plan: ServicePlan, unit: OldUnit) -> None:
+    lines = unit.lines()
     unknown = []
-    for (section, key), values in unit.values.items():
-        if key in COPIED_KEYS.get(section, ()):
-            plan.unit[section] += [f"{key}={value.replace('%', '%%')}" for value in values]
+    for section, key, value in lines:
+        is_literal = value and "%" not in value  # a specifier or a reset would mean something else in the new unit
+        if COPIED_KEYS.fullmatch(key) and section in plan.unit and is_literal:
+            plan.unit[section].append(f"{key}={value}")
         elif not REPLACED_KEYS.fullmatch(key):
             unknown.append(f"{key}=")
     if unknown:
         advice = f"If you need them, add them with: systemctl edit {plan.unit_name}"
-        plan.notes.append(f"Left out these lines of {unit.name}: {', '.join(unknown)}. {advice}")
+        plan.notes.append(f"Left out these lines of {unit.name}: {', '.join(dict.fromkeys(unknown))}. {advice}")
+    if any(key in ("TimeoutStopSec", "TimeoutSec") for _, key, _ in lines):
+        plan.worker["shutdown_timeout"] = format_duration(min(unit.properties["TimeoutStopUSec"] / 1e6, MAX_DURATION))
+    if names := unit.properties["RuntimeDirectory"]:
+        plan.unit["Service"] += [f"RuntimeDirectory={name}" for name in names]
+        plan.unit["Service"].append("RuntimeDirectoryPreserve=yes")  # the old worker may still use it
+        plan.notes.append(
+            f"systemd deletes /run/{names[0]} when {unit.name} stops, so restart {plan.unit_name} right afterwards. "
+            "There, $RUNTIME_DIRECTORY also names the service's own directory."
+        )
+        plan.restart_after_old_unit = True
 
 
-def _worker_arguments(plan: ServicePlan, unit: str, words: Sequence[str]) -> list[list[str]]:
-    """Return the flags of each worker that the command starts."""
-    start = next((index for index, word in enumerate(words) if Path(word).name == "celery"), len(words))
-    own = list(itertools.takewhile(lambda word: not SHELL_OPERATOR.fullmatch(word), words[start + 1 :]))
-    others = [word.partition("=")[0] for word in (*words[:start], *words[start + 1 + len(own) :])]  # without secrets
-    command, *arguments = command_first(own) or [""]
-    if command not in ("worker", "multi"):
-        got = f"'celery {command}'" if command.isalpha() else f"the program {words[0] if words else 'nothing'}"
+def add_commands(plan: ServicePlan, unit: str, commands: Sequence[OldCommand]) -> None:
+    """Add the workers among a unit's runs of ``celery``. Raise UsageError unless they can be one service."""
+    actions = [(command_first(each.arguments) or [""])[0] for each in commands]
+    workers = [each for each, action in zip(commands, actions, strict=True) if action in ("worker", "multi")]
+    others = ", ".join(f"'celery {each}'" for each in actions if each.isalpha() and each not in ("worker", "multi"))
+    if not workers:
         raise UsageError(
-            f"--from: expected 'celery worker' or 'celery multi' in ExecStart= of {unit}, got {got}. Name the "
+            f"--from: expected 'celery worker' or 'celery multi' in {unit}, got {others or 'neither'}. Name the "
             "worker's unit, or leave out --from and pass the worker's flags. For beat, add -B"
         )
-    if not all(re.fullmatch(r"exec|-m|.*python[\d.]*", word) for word in others):
-        plan.notes.append(f"Left out the rest of ExecStart=: {' '.join(others)}")
+    if others:
+        plan.notes.append(f"Left out {others}, which stops with {unit}. For beat, add -B.")
+    first = workers[0]
+    if any(replace(each, arguments=first.arguments) != first for each in workers):
+        raise UsageError(
+            f"--from: the workers of {unit} differ in their user, directory or variables, which a service has only "
+            "once. Leave out --from, and install a service for each, with its flags"
+        )
+    plan.worker["directory"] = absolute(first.directory)
+    plan.worker["user"] = first.user
+    if "CELERY_APP" in first.variables:
+        plan.worker["app"] = first.variables["CELERY_APP"]
+    old, new = (f"/run/credentials/{name}" for name in (unit, f"{plan.unit_name}.service"))
+    plan.variables |= {name: value.replace(old, new) for name, value in first.variables.items()}
+    _add_nodes(plan, [node for each in workers for node in _worker_arguments(unit, each.arguments)])
+    if plan.worker["user"] in ("root", "0"):
+        del plan.worker["user"]
+        plan.notes.append(f"{unit} runs as root. The new service does so only with --user root.")
+
+
+def _worker_arguments(unit: str, words: Sequence[str]) -> list[list[str]]:
+    """Return the flags of each worker that the command starts."""
+    command, *arguments = command_first(words)
     if command == "worker":
         return [arguments]
     try:
@@ -137,7 +163,11 @@ def _parse(plan: ServicePlan, arguments: Sequence[str]) -> argparse.Namespace:
 
 
 def _add_named_worker(plan: ServicePlan, values: Values, first: Values) -> None:
-    node = values["worker", "name"].partition("@")[0]
+    if values.get(("worker", "app")) != first.get(("worker", "app")):
+        raise UsageError("--from: the unit's workers have different apps. Leave out --from, and install one for each")
+    node = values.get(("worker", "name"), "").partition("@")[0]
+    if not re.fullmatch(named_workers.NAME_PATTERN, node) or f"worker {node}" in plan.sections:
+        node = f"worker{sum(header.startswith('worker ') for header in plan.sections) + 1}"
     own = {key: values[section, key] for key, section in named_workers.KEYS.items() if (section, key) in values}
     plan.sections[f"worker {node}"] = {**own, "name": f"{plan.name}-{node}@%h"}
     for (section, key), text in values.items():

@@ -43,6 +43,7 @@ class ServicePlan:
     group: str | None = None  # instead of the user's own
     previous: ServicePlan | None = None  # what its files say, if it is installed already
     previous_user: str | None = None  # the one in its present unit
+    restart_after_old_unit: bool = False
     project_file: str | None = None  # by which the project's senders find the service
     notes: list[str] = field(default_factory=list)
 

@@ -67,9 +67,14 @@ def require_root() -> None:
 
 def systemctl(*arguments: str, timeout: float = SYSTEMCTL_TIMEOUT) -> str:
     """Return the output of systemctl, or raise GreenworkerError."""
-    done = _run(["systemctl", *arguments], timeout)
+    return output_of(["systemctl", *arguments], f"systemctl {' '.join(arguments)}", timeout)
+
+
+def output_of(command: Sequence[str], purpose: str, timeout: float = SYSTEMCTL_TIMEOUT, **options: Any) -> str:
+    """Return the output of a command, or raise GreenworkerError."""
+    done = _run(command, timeout, **options)
     if done.returncode:
-        raise GreenworkerError(f"systemctl {' '.join(arguments)} failed: {done.stderr.strip()}")
+        raise GreenworkerError(f"{purpose} failed: {done.stderr.strip() or f'exit code {done.returncode}'}")
     return done.stdout
 
 

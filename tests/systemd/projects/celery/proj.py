@@ -1,6 +1,7 @@
 """A Celery project. As a program, it is the web process."""
 
 import os
+from pathlib import Path
 
 from celery import Celery
 
@@ -11,6 +12,18 @@ app = Celery("proj", broker=BROKER, backend=BROKER)
 @app.task(name="add")
 def add(x, y):
     return x + y
+
+
+@app.task(name="variables")
+def variables(*names):
+    return [os.environ.get(name) for name in names]
+
+
+@app.task(name="read")
+def read(variable):
+    """Return the text of the file that a variable names, and write to the runtime directory."""
+    Path("/run/shop/scratch").touch()
+    return Path(os.environ[variable]).read_text()
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 import os
 import pwd
+import shlex
 import subprocess
 from pathlib import Path
 
@@ -9,10 +10,10 @@ import pytest
 
 from greenworker.cli import main
 from greenworker.cli.installer import celery_unit, files, plan, texts
+from greenworker.cli.installer.old_workers import OldCommand
 from greenworker.settings import load_settings
 from greenworker.settings.environment_file import read_variables
 from greenworker.settings.ini import SourceFile
-from tests.support.celery_compat.units import MULTI_VARIABLES, multi_unit
 
 USER = pwd.getpwuid(os.getuid()).pw_name
 
@@ -56,13 +57,18 @@ def install(tmp_path, monkeypatch, capsys):
 
 @pytest.fixture
 def from_unit(install, tmp_path, monkeypatch):
-    """Install from a unit with these lines. ``project`` is what print-config, which needs a process, would say."""
+    """Install from a unit that runs these commands. ``project`` is what print-config, which needs a process, would say.
 
-    def run(lines, *arguments, project=""):
-        (tmp_path / "celery.service").write_text(lines if lines.startswith("[") else f"[Service]\n{lines}\n")
+    tests/systemd shows how the commands are found.
+    """
+
+    def run(*lines, project=""):
+        commands = [OldCommand(shlex.split(line), "root", str(tmp_path), {}) for line in lines]
         printed = subprocess.CompletedProcess([], 0, f"[worker]\n{project}\n", "")
-        monkeypatch.setattr(celery_unit, "run_as_service", lambda *_: printed)
-        return install("--from", "./celery.service", *arguments)
+        monkeypatch.setattr(celery_unit, "add_unit", lambda plan, name: celery_unit.add_commands(plan, name, commands))
+        if project is not None:
+            monkeypatch.setattr(celery_unit, "run_as_service", lambda *_: printed)
+        return install("--from", "celery.service")
 
     return run
 
@@ -166,20 +172,8 @@ def test_the_template_of_an_older_version_stays(install, tmp_path):
     assert "not the unit of this version" in preview.errors
 
 
-def test_celerys_documented_unit_keeps_its_settings(from_unit, tmp_path):
-    (tmp_path / "variables").write_text(MULTI_VARIABLES + 'GREETING="100% $ure"\n')
-    preview = from_unit(multi_unit("celery", "/usr", tmp_path / "variables"))
-    settings = preview.settings
-    assert (settings.worker.app, settings.worker.directory, settings.worker.concurrency) == ("proj", "/usr", 8)
-    assert (settings.task.time_limit, settings.log.file) == (300, None)
-    assert settings.origin("task", "isolation").is_default
-    assert settings.origin("worker", "name").is_default
-    assert preview.variables == {"GREETING": "100% $ure"}
-    assert "Left out the log file" in preview.errors
-
-
 def test_each_node_of_celery_multi_becomes_a_named_worker(from_unit):
-    command = "ExecStart=/bin/celery multi start a b c -A proj -c:a 3 -Q:b,c mail -P:c gevent -l:c debug"
+    command = "multi start a b c -A proj -c:a 3 -Q:b,c mail -P:c gevent -l:c debug"
     preview = from_unit(command, project="queues = main")
     workers = preview.settings.workers
     found = {name: (each.queues, each.concurrency, each.isolation, each.pool) for name, each in workers.items()}
@@ -194,49 +188,46 @@ def test_each_node_of_celery_multi_becomes_a_named_worker(from_unit):
 @pytest.mark.parametrize(
     ("command", "project", "concurrency", "pool"),
     [
-        ("/venv/bin/celery -A proj worker", "", None, None),
-        ("/venv/bin/celery -A proj worker", "concurrency = 3", None, None),
-        ("/venv/bin/python3 -m celery --app=proj worker -P prefork --autoscale 9,2", "", None, None),
-        ("/venv/bin/celery -A proj worker -P gevent -c 500", "", "500", "gevent"),
-        ("/bin/bash -lc 'exec celery -A proj worker -P threads -c ${N:-20}'", "", "20", "threads"),
+        ("-A proj worker", "", None, None),
+        ("-A proj worker", "concurrency = 3", None, None),
+        ("--app=proj worker -P prefork --autoscale 9,2", "", None, None),
+        ("-A proj worker -P gevent -c 500", "", "500", "gevent"),
+        ("-A proj worker -P threads -c 20", "", "20", "threads"),
     ],
 )
 def test_only_the_units_own_pool_and_concurrency_are_written(from_unit, command, project, concurrency, pool):
-    preview = from_unit(f"ExecStart={command}", project=project)
+    preview = from_unit(command, project=project)
     values = dict(line.split(" = ") for line in preview.files["shop.ini"].splitlines() if " = " in line)
     assert (values["app"], values.get("concurrency"), values.get("pool")) == ("proj", concurrency, pool)
     assert "isolation" not in values
-    assert "Left out the rest" not in preview.errors
 
 
-def test_what_cannot_be_carried_over_is_named(from_unit, tmp_path):
-    (tmp_path / "celery.service.d").mkdir()
-    (tmp_path / "celery.service.d" / "override.conf").write_text(
-        "[Service]\nEnvironment='A=two words' B=100%%\nNice=5\n"
-    )
-    command = "ExecStart=/bin/sh -c 'KEY=hunter2 celery -A proj worker -B -O fair --tenant=x --purge >> /log'"
-    preview = from_unit(f"Environment=A=old\nExecStartPre=/bin/true\n{command}")
-    for text in "ExecStartPre=", "ExecStart=: KEY >> /log", "-B,", "-O:", "--tenant,", "--purge:", "runs as root":
+def test_each_command_becomes_a_named_worker(from_unit):
+    workers = from_unit("-A proj worker -Q mail", "-A proj worker -Q hooks -n %h", "-A proj worker").settings.workers
+    queues = {name: each.queues for name, each in workers.items()}
+    assert queues == {"worker1": ("mail",), "worker2": ("hooks",), "worker3": ("celery",)}
+
+
+def test_what_cannot_be_carried_over_is_named(from_unit):
+    preview = from_unit("-A proj worker -B -O fair --tenant=hunter2 --purge -f /log", "-A proj flower")
+    for text in "-B,", "-O:", "--tenant,", "--purge:", "runs as root", "the log file", "'celery flower'":
         assert text in preview.errors
     assert "hunter2" not in preview.errors
     assert not preview.settings.beat.enabled
-    assert preview.variables == {"A": "two words", "B": "100%"}
-    assert "Nice=5" in preview.files["20-install.conf"]
     assert "[beat]" not in preview.files["shop.ini"]  # the note says to add it
 
 
 @pytest.mark.parametrize(
-    ("lines", "project", "expected"),
+    ("commands", "project", "expected"),
     [
-        ("ExecStart=/venv/bin/celery -A proj beat", "", "got 'celery beat'"),
-        ("ExecStart=/srv/start.sh", "", "got the program /srv/start.sh"),
-        ("ExecStart=/bin/celery worker", "", "add -A"),
-        ("EnvironmentFile=/nowhere\nExecStart=/bin/celery -A proj worker", "", "/nowhere: cannot read"),
-        ("ExecStart=/bin/celery -A proj worker", "# worker_pool: no effect", "with -P"),
+        (["-A proj beat"], "", "got 'celery beat'"),
+        (["worker"], "", "add -A"),
+        (["-A proj worker", "-A other worker"], "", "different apps"),
+        (["-A proj worker"], "# worker_pool: no effect", "with -P"),
     ],
 )
-def test_a_unit_that_cannot_be_understood_is_refused(from_unit, lines, project, expected):
-    preview = from_unit(lines, project=project)
+def test_a_unit_that_cannot_be_understood_is_refused(from_unit, commands, project, expected):
+    preview = from_unit(*commands, project=project)
     assert (preview.code, preview.files) == (64, {})
     assert expected in preview.errors
 
@@ -246,9 +237,8 @@ def test_a_unit_that_cannot_be_understood_is_refused(from_unit, lines, project, 
     ("setting", "expected"),
     [("worker_concurrency=3", "app = proj"), ("worker_pool='gevent'", "name a worker_pool")],
 )
-def test_the_projects_own_settings_are_asked_for(install, tmp_path, setting, expected):
+def test_the_projects_own_settings_are_asked_for(from_unit, tmp_path, setting, expected):
     (tmp_path / "proj.py").write_text(f"from celery import Celery\napp = Celery()\napp.conf.update({setting})\n")
-    (tmp_path / "celery.service").write_text("[Service]\nExecStart=/bin/celery -A proj worker\n")
-    preview = install("--from", "./celery.service")
+    preview = from_unit("-A proj worker", project=None)
     assert expected in preview.files.get("shop.ini", preview.errors)
     assert "concurrency" not in preview.files.get("shop.ini", "")
