@@ -41,7 +41,7 @@ systemctl daemon-reload
 cd /root
 
 echo "no such unit: $(from nothing) $(said 'expected an installed unit')"
-echo "a missing file: $(from missing --dry-run | grep -vx 0 >/dev/null && echo refused) $(said /nowhere)"
+echo "a missing file: $(from missing --dry-run) $(said /nowhere)"
 echo "two commands: $(from two --dry-run) $(setting queues) $(setting concurrency)"
 echo "a stopped script: $(from script) $(said 'it is not running')"
 

@@ -29,8 +29,7 @@ def told(request: pytest.FixtureRequest, output: str) -> dict[str, str]:
 
 
 def test_what_cannot_be_known_is_refused(told: dict[str, str]) -> None:
-    assert told["no such unit"] == told["a stopped script"] == "64 said"
-    assert told["a missing file"] == "refused said"
+    assert told["no such unit"] == told["a stopped script"] == told["a missing file"] == "64 said"
 
 
 def test_each_command_gets_a_worker(told: dict[str, str]) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from greenworker.cli.installer.processes import output_of, systemctl
-from greenworker.errors import UsageError
+from greenworker.errors import GreenworkerError, UsageError
 
 BUS_CALL = ("busctl", "--json=short", "call", "org.freedesktop.systemd1")
 DIRECTORY_ROOTS = {"Runtime": "/run", "State": "/var/lib", "Cache": "/var/cache", "Logs": "/var/log"}
@@ -80,7 +80,10 @@ class OldUnit:
         settings = [f"--property=EnvironmentFile={file}" for file in files]
         run = ["systemd-run", "--quiet", "--pipe", "--wait", "--collect", f"--uid={self.user}", *settings]
         what = f"--from: running a program with {' and '.join(files) or 'the user'} of {self.name}"
-        words = output_of([*run, "/usr/bin/env", "-0"], what).split("\0")[:-1]
+        try:
+            words = output_of([*run, "/usr/bin/env", "-0"], what).split("\0")[:-1]
+        except GreenworkerError as exc:
+            raise UsageError(f"{exc}. Check that each of these exists, and that the unit starts") from None
         return dict(word.partition("=")[::2] for word in words)
 
 

@@ -58,6 +58,7 @@ def _declared(unit: OldUnit) -> list[OldCommand]:
     directory = account.pw_dir if directory == "~" else directory
     variables = unit.variables()
     environ = unit.usual_variables | variables
+    directory = str(Path(directory, variables.get("CELERY_WORKDIR", "")))
     commands = []
     for program, words, flags, *_ in unit.properties["ExecStartEx"]:
         arguments = words[1:] if "no-env-expand" in flags else list(_expand(words[1:], environ))
