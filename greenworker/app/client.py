@@ -54,11 +54,10 @@ from greenworker.results.groups import GroupStore
 from greenworker.results.store import ResultReader, ResultStore
 from greenworker.results.watcher import ResultWatcher
 from greenworker.settings.fallback import fallback_warning
-from greenworker.settings.ini import CONFIG_VARIABLE, base_of, config_path, is_drop_in
+from greenworker.settings.ini import CONFIG_VARIABLE, base_of, config_path, config_paths, is_drop_in
 from greenworker.settings.load import load_settings
 from greenworker.settings.model import SERIALIZERS, Settings
 from greenworker.settings.state import has_shared_broker
-from greenworker.settings.table import INSTANCE_VARIABLE
 from greenworker.settings.urls import is_rpc
 
 logger = logging.getLogger(__name__)
@@ -125,7 +124,7 @@ class Client(ABC):
         if service is None:
             return None
         require_access(service)
-        return load_settings(config_files=[*filter(None, [self._config]), service])
+        return load_settings(config_files=[*config_paths([self._config] if self._config else [], os.environ), service])
 
     def _names_broker(self) -> bool:
         return self._broker is not None
@@ -192,8 +191,8 @@ class Client(ABC):
                 str(self._config),
                 self._config,
             )
-        is_service = INSTANCE_VARIABLE in os.environ  # a unit that was installed by hand keeps its own broker
-        if not is_service and (service := self._settings_of_service(settings)):
+        has_own_state = bool(os.environ.get("STATE_DIRECTORY"))  # as a unit that was installed by hand
+        if not has_own_state and (service := self._settings_of_service(settings)):
             settings = with_servers_of(service, settings)
         self._resources.use_settings(self._completed(settings))
         return self.settings

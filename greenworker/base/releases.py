@@ -16,7 +16,8 @@ def through_current(path: str) -> str:
             continue
         if Path(path).is_relative_to(link):
             break
-        real, release = Path(os.path.realpath(path)), Path(os.path.realpath(link))
-        if real.is_relative_to(release) and not folder.is_relative_to(release):
-            return str(link / real.relative_to(release))
+        release = Path(os.path.realpath(link))
+        for each in Path(path), Path(os.path.realpath(path)):  # a file of a release may be a link to a shared one
+            if each.is_relative_to(release) and not folder.is_relative_to(release):
+                return str(link / each.relative_to(release))
     return path

@@ -36,7 +36,7 @@ STDERR = 2
 class Invocation:
     """How this process was started. Create it before importing the app, which may change the environment or the cwd."""
 
-    python: str  # through the symlink of a deploy, if the program was started through one
+    scripts: Path | None  # the folder of the program that was started, which may lead through a deploy's symlink
     arguments: tuple[str, ...]
     cwd: str
     environ: dict[str, str]
@@ -45,16 +45,17 @@ class Invocation:
     def current(cls) -> Invocation:
         """Record the current command line, working directory and environment."""
         cwd = working_directory(os.environ)
-        return cls(_python_beside(Path(cwd, sys.argv[0])), tuple(sys.orig_argv[1:]), cwd, dict(os.environ))
+        return cls(_scripts_folder(cwd), tuple(sys.orig_argv[1:]), cwd, dict(os.environ))
 
     @property
     def command(self) -> tuple[str, ...]:
         """The command for a copy of this process, in the virtual environment to which a symlink leads at present.
 
-        The link is resolved, or the copy would import packages of the next release after the next deploy.
+        This process's own Python is that of the release which has installed the program. The link is resolved, or the
+        copy would import packages of the next release after the next deploy.
         """
-        python = Path(self.python)
-        return str(python.parent.resolve() / python.name), *self.arguments
+        python = sys.executable if self.scripts is None else str(self.scripts.resolve() / "python")
+        return python, *self.arguments
 
     @property
     def is_reexec(self) -> bool:
@@ -119,12 +120,11 @@ class Invocation:
         os.execve(self.command[0], self.command, {**self.environ, **environ, REEXEC_VARIABLE: "yes"})
 
 
-def _python_beside(script: Path) -> str:
-    """Return this Python's path in the folder of ``script``, whose first line names the release that installed it."""
-    python = script.parent / "python"
-    is_same_environment = os.path.realpath(script.parent) == os.path.realpath(Path(sys.executable).parent)
-    is_virtual = sys.prefix != sys.base_prefix
-    return str(python) if is_virtual and is_same_environment and os.access(python, os.X_OK) else sys.executable
+def _scripts_folder(cwd: str) -> Path | None:
+    """Return the folder through which the program was started, if that is this virtual environment's ``bin``."""
+    folder = Path(cwd, sys.argv[0]).parent
+    is_ours = sys.prefix != sys.base_prefix and os.path.realpath(folder) == os.path.realpath(Path(sys.prefix, "bin"))
+    return folder if is_ours and os.access(folder / "python", os.X_OK) else None
 
 
 def working_directory(environ: Mapping[str, str]) -> str:

@@ -9,11 +9,13 @@ import argparse
 import json
 import os
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import asdict
+from pathlib import Path
 from typing import Any
 
 from greenworker.app.app import App
+from greenworker.broker.sqlite.store import QueueStore
 from greenworker.cli.environment import enter_environment
 from greenworker.cli.project import app_name, default_queue_in_use, load_project
 from greenworker.cli.senders import DOTENV, MARKER, SenderView
@@ -21,6 +23,7 @@ from greenworker.errors import GreenworkerError
 from greenworker.settings.ini import read_files, read_ini
 from greenworker.settings.load import load_settings
 from greenworker.settings.state import has_shared_broker
+from greenworker.settings.urls import database_path
 
 
 def main() -> int:
@@ -59,6 +62,7 @@ def _look(name: str, ping_timeout: float | None) -> SenderView:
     return SenderView(
         broker=list(settings.broker.url),
         has_no_broker=has_shared_broker(settings),
+        waiting=_count_messages(database_path(settings.broker.url[0])) if has_shared_broker(settings) else 0,
         default_queue=default_queue_in_use(app),
         project_file=None if is_celery or app.checkout is None else app.checkout.path,
         config_file=config,
@@ -67,6 +71,12 @@ def _look(name: str, ping_timeout: float | None) -> SenderView:
         reads_dotenv=os.path.realpath(DOTENV) in opened,
         nodes=[] if ping_timeout is None else _ping(app, ping_timeout),
     )
+
+
+def _count_messages(path: Path) -> int:
+    with suppress(GreenworkerError), closing(QueueStore(path)) as store:  # usually, there is no such file
+        return int(store.read("SELECT count(*) FROM messages")[0][0])
+    return 0
 
 
 def _ping(app: App, timeout: float) -> list[str]:

@@ -35,6 +35,7 @@ class SenderView:
 
     broker: list[str]
     has_no_broker: bool  # neither its own nor a service's, so it falls back on its user's embedded one
+    waiting: int  # the messages on that fallback, of all this user's projects
     default_queue: str | None  # None if no task goes there
     project_file: str | None  # the file that creates the App; None for Celery, whose senders never run our code
     config_file: str | None  # the INI file that its code names

@@ -19,7 +19,12 @@ echo "another name of the broker: $(install celery -b redis://localhost:7391/1 -
 systemctl stop greenworker@celery
 
 project django django
-echo "django: $(install django) $(said 'default queue, default') $(view alice)"
+as alice $venv/bin/python manage.py shell -c 'from shop.tasks import add; add.enqueue(1, 1)' >/dev/null 2>&1
+echo "django: $(install django) $(said 'default queue, default') $(cp /last /notes && view alice)"
+runuser -u alice -- $(sed -n 's/.*for a while, as alice: //p' /notes) >/drained 2>&1 &
+until_ grep -qs 'add.*succeeded' /drained && echo "a task from before: has run"
+kill $! && wait
+rm -r /home/alice/.local
 echo "another user: $(view www-data | grep -c -e '--broker-file-group') $(shown as www-data $venv/bin/python manage.py check)"
 echo "with their group: $(install django --broker-file-group www-data) $(view www-data)"
 echo "a command without -C: $(shown as alice $venv/bin/python manage.py greenworker status -t 3) $(said django@)"
@@ -39,6 +44,11 @@ project own named
 redis_ini 4 >proj.ini
 echo "its own file: $(install named -A proj -c 7) $(web www-data) $(says greenworker@named 'Senders read' || echo quiet)"
 systemctl stop greenworker@named
+project django site
+redis_ini 6 >site.ini
+echo 'TASKS["default"]["OPTIONS"] = {"config": "/srv/site/site.ini"}' >>mysite/settings.py
+echo "the file in OPTIONS: $(install site) $(view www-data)"
+systemctl stop greenworker@site
 
 # Services of the previous release, with tasks that wait on their embedded brokers
 packages=$(echo $venv/lib/python3*/site-packages)

@@ -23,7 +23,7 @@ ODD = """it's "$HOME" at 100% #1 \\n"""
 SECRETS = r"""
 SHOP_BROKER=redis://127.0.0.1:7391/1
 export KEY='first key'
-ODD="it's \"$HOME\" at 100% #1 \n"
+ODD="it's \"$HOME\" at 100% #1 \\n"
 """
 TWO_NODES = """
 CELERYD_NODES="w1 w2"

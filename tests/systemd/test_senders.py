@@ -67,6 +67,11 @@ def test_senders_and_commands_follow_their_own_service(told: dict[str, str]) -> 
 
 def test_a_new_service_reads_the_file_that_the_app_names(told: dict[str, str]) -> None:
     assert told["its own file"] == "0 5 quiet"
+    assert told["the file in OPTIONS"] == "0 5"
+
+
+def test_the_installation_says_how_to_run_the_tasks_that_were_sent_before(told: dict[str, str]) -> None:
+    assert told["a task from before"] == "has run"
 
 
 def test_an_upgrade_keeps_the_broker_and_its_tasks(told: dict[str, str]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import sys
 
 from greenworker.app.own_service import find_service
@@ -17,6 +18,7 @@ from greenworker.diagnosis.model import OK
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, GreenworkerError
 from greenworker.settings.environment_file import read_variables
 from greenworker.settings.ini import read_file
+from greenworker.settings.urls import database_path
 
 REPLY_TIMEOUT = "3s"  # for the workers' replies to the doctor
 
@@ -43,10 +45,24 @@ def add_project(plan: ServicePlan, view: SenderView) -> None:
     """
     if view.config_file is not None and not plan.ini_file.exists():
         plan.worker["base_config"] = plan.inside_directory(view.config_file)
+        if "broker.file_group" in view.config_keys and not plan.file_group:  # only root may give a service a group
+            plan.notes.append(f"{view.config_file} has a file_group. Also pass that group as --broker-file-group.")
     if view.project_file is not None:
         first = find_service(Checkout.of(view.project_file), plan.ini_file.parent)
         if first in (None, plan.ini_file):  # the senders stay with the project's first service
             plan.project_file = plan.inside_directory(view.project_file)
+    if view.waiting:
+        _note_waiting_tasks(plan, view)
+
+
+def _note_waiting_tasks(plan: ServicePlan, view: SenderView) -> None:
+    folder = database_path(view.broker[0]).parent
+    app = ["-A", plan.worker["app"]] if "app" in plan.worker else []
+    command = shlex.join(["env", f"STATE_DIRECTORY={folder}", *program(), "worker", *app])
+    plan.notes.append(
+        f"{view.waiting:,} task(s) wait in {folder}, where the project has sent its tasks until now. To run those of "
+        f"this project, start this worker for a while, as {plan.account.pw_name}: {command}"
+    )
 
 
 def prove(plan: ServicePlan, timeout: float) -> int:

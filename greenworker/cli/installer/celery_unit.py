@@ -195,10 +195,4 @@ def _project_settings(plan: ServicePlan, timeout: float) -> Mapping[str, str]:
         raise UsageError(
             f"--from: the project's own settings are needed, but it does not load:\n{done.stderr.rstrip()}"
         )
-    has_chosen = "pool" in plan.worker or "isolation" in plan.sections.get("task", {})
-    if "# worker_pool:" in done.stdout and not has_chosen:
-        raise UsageError(
-            "--from: the project's settings name a worker_pool, which greenworker needs to know before it imports the "
-            "project. Add that pool to this command with -P, or for prefork, add --isolation process"
-        )
     return {entry.key: entry.value for entry in read_ini(done.stdout).entries if entry.section == "worker"}

@@ -43,7 +43,9 @@ def _describe(path: Path) -> tuple[str, str, str, str, str]:
 def _state(plan: ServicePlan) -> str:
     state = processes.unit_state(plan.unit_name)
     if state.active == "inactive":
-        return "stopped" if files.drop_in_directory(plan).joinpath(files.DROP_IN).exists() else "not installed"
+        is_enabled = processes.systemctl("show", "--value", "--property=UnitFileState", plan.unit_name) == "enabled\n"
+        has_drop_in = files.drop_in_directory(plan).joinpath(files.DROP_IN).exists()
+        return "stopped" if is_enabled or has_drop_in else "not installed"
     if state.is_consuming:
         return "running"
     return state.active if state.is_stopped else state.status.partition(",")[0] or state.active

@@ -114,7 +114,11 @@ def test_a_script_that_has_resolved_the_symlink_gets_it_back(install, tmp_path, 
     (tmp_path / "releases/1").mkdir(parents=True)
     (tmp_path / "current").symlink_to("releases/1")
     monkeypatch.chdir("releases/1")
-    assert install("-A", "proj").settings.worker.directory == str(tmp_path / "current")
+    Path(".env").symlink_to(tmp_path / "shared.env")
+    Path(".env").touch()
+    preview = install("-A", "proj", "--environment-file", ".env")
+    assert preview.settings.worker.directory == str(tmp_path / "current")
+    assert f"environment_file = {tmp_path}/current/.env" in preview.files["shop.ini"]
 
 
 def test_sudo_does_not_hide_the_symlink(install, tmp_path, monkeypatch):
@@ -218,27 +222,24 @@ def test_what_cannot_be_carried_over_is_named(from_unit):
 
 
 @pytest.mark.parametrize(
-    ("commands", "project", "expected"),
+    ("commands", "expected"),
     [
-        (["-A proj beat"], "", "got 'celery beat'"),
-        (["worker"], "", "add -A"),
-        (["-A proj worker", "-A other worker"], "", "different apps"),
-        (["-A proj worker"], "# worker_pool: no effect", "with -P"),
+        (["-A proj beat"], "got 'celery beat'"),
+        (["worker"], "add -A"),
+        (["-A proj worker", "-A other worker"], "different apps"),
     ],
 )
-def test_a_unit_that_cannot_be_understood_is_refused(from_unit, commands, project, expected):
-    preview = from_unit(*commands, project=project)
+def test_a_unit_that_cannot_be_understood_is_refused(from_unit, commands, expected):
+    preview = from_unit(*commands)
     assert (preview.code, preview.files) == (64, {})
     assert expected in preview.errors
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(
-    ("setting", "expected"),
-    [("worker_concurrency=3", "app = proj"), ("worker_pool='gevent'", "name a worker_pool")],
-)
-def test_the_projects_own_settings_are_asked_for(from_unit, tmp_path, setting, expected):
-    (tmp_path / "proj.py").write_text(f"from celery import Celery\napp = Celery()\napp.conf.update({setting})\n")
-    preview = from_unit("-A proj worker", project=None)
-    assert expected in preview.files.get("shop.ini", preview.errors)
-    assert "concurrency" not in preview.files.get("shop.ini", "")
+def test_named_workers_get_the_projects_own_queues(from_unit, tmp_path):
+    (tmp_path / "proj.py").write_text(
+        "from celery import Celery\napp = Celery()\napp.conf.update(worker_concurrency=3, task_default_queue='main')\n"
+    )
+    preview = from_unit("multi start a b -A proj", project=None)
+    assert [each.queues for each in preview.settings.workers.values()] == [("main",), ("main",)]
+    assert "concurrency" not in preview.files["shop.ini"]
