@@ -36,14 +36,26 @@ STDERR = 2
 class Invocation:
     """How this process was started. Create it before importing the app, which may change the environment or the cwd."""
 
-    command: tuple[str, ...]
+    scripts: Path | None  # the folder of the program that was started, which may lead through a deploy's symlink
+    arguments: tuple[str, ...]
     cwd: str
     environ: dict[str, str]
 
     @classmethod
     def current(cls) -> Invocation:
         """Record the current command line, working directory and environment."""
-        return cls((sys.executable, *sys.orig_argv[1:]), working_directory(os.environ), dict(os.environ))
+        cwd = working_directory(os.environ)
+        return cls(_scripts_folder(cwd), tuple(sys.orig_argv[1:]), cwd, dict(os.environ))
+
+    @property
+    def command(self) -> tuple[str, ...]:
+        """The command for a copy of this process, in the virtual environment to which a symlink leads at present.
+
+        This process's own Python is that of the release which has installed the program. The link is resolved, or the
+        copy would import packages of the next release after the next deploy.
+        """
+        python = sys.executable if self.scripts is None else str(self.scripts.resolve() / "python")
+        return python, *self.arguments
 
     @property
     def is_reexec(self) -> bool:
@@ -106,6 +118,13 @@ class Invocation:
         os.chdir(self.cwd)
         block_signals()
         os.execve(self.command[0], self.command, {**self.environ, **environ, REEXEC_VARIABLE: "yes"})
+
+
+def _scripts_folder(cwd: str) -> Path | None:
+    """Return the folder through which the program was started, if that is this virtual environment's ``bin``."""
+    folder = Path(cwd, sys.argv[0]).parent
+    is_ours = sys.prefix != sys.base_prefix and os.path.realpath(folder) == os.path.realpath(Path(sys.prefix, "bin"))
+    return folder if is_ours and os.access(folder / "python", os.X_OK) else None
 
 
 def working_directory(environ: Mapping[str, str]) -> str:

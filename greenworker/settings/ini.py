@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import re
+import stat
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,9 +20,11 @@ from greenworker.base.records import record
 
 CONFIG_FLAGS = ("-C", "--config")
 CONFIG_VARIABLE = "GREENWORKER_CONFIG"
+BASE_CONFIG = ("worker", "base_config")
 DROP_IN_DIRECTORY = "conf.d"  # for all files beside it
 OWN_DROP_INS = ".d"  # appended to a file's name, for the directory that belongs to that file alone
 SERVICE_DIRECTORY = Path("/etc/greenworker")  # has the files of the systemd services
+MAX_FILE_BYTES = 1024 * 1024
 
 _SECTION = re.compile(r"\[\s*([^\[\]\s][^\[\]]{0,300}?)\s*\]")
 # A task name may contain brackets, but "] #" is a comment in the wrong place.
@@ -63,8 +66,9 @@ def read_files(named: Sequence[str | os.PathLike[str]], environ: Mapping[str, st
 
     Each file is followed by the ``*.ini`` files in the ``conf.d`` directory next to it, and then by those in its own
     ``FILE.d``, each sorted by name. If several files share a directory, ``conf.d`` follows only the last of them.
+    A file's ``[worker] base_config`` precedes it, and cannot have a base of its own.
     """
-    paths = config_paths(named, environ)
+    paths = [each for path in config_paths(named, environ) for each in (*base_of(path), path)]
     sources: list[SourceFile] = []
     for index, path in enumerate(paths):
         sources.append(_read_ini_file(path))
@@ -73,6 +77,12 @@ def read_files(named: Sequence[str | os.PathLike[str]], environ: Mapping[str, st
         if sources[-1].text is not None:
             sources.extend(_read_drop_ins(Path(f"{path}{OWN_DROP_INS}")))
     return tuple(sources)
+
+
+def base_of(path: Path) -> list[Path]:
+    """Return the file that an INI file names in ``[worker] base_config``, if any."""
+    entries = read_ini(read_file(path).text or "").entries
+    return [Path(each.value) for each in entries if (each.section, each.key) == BASE_CONFIG and each.value]
 
 
 def is_drop_in(path: Path) -> bool:
@@ -102,6 +112,8 @@ def _read_ini_file(path: Path) -> SourceFile:
 def read_file(path: Path, named_by: str = "the settings") -> SourceFile:
     """Read a UTF-8 text file. ``named_by`` says where its path comes from, in case it is missing."""
     try:
+        if problem := _unsuitable(path):
+            return SourceFile(path, None, problem)
         content = path.read_bytes()
     except (OSError, ValueError) as error:  # ValueError: a NUL in the name
         return SourceFile(path, None, _cannot_read(error, named_by))
@@ -111,6 +123,18 @@ def read_file(path: Path, named_by: str = "the settings") -> SourceFile:
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         return SourceFile(path, None, "expected UTF-8 text, got invalid bytes; save the file as UTF-8", line)
+
+
+def _unsuitable(path: Path) -> str:
+    """Return why a file must not be opened, or "". Raise OSError if it is missing."""
+    status = path.stat()
+    if not (stat.S_ISREG(status.st_mode) or stat.S_ISDIR(status.st_mode) or str(path) == os.devnull):
+        return (
+            "expected a regular file, got a pipe or a device: settings are read more than once, so save them to a file"
+        )
+    if status.st_size > MAX_FILE_BYTES and stat.S_ISREG(status.st_mode):
+        return f"expected settings of at most {MAX_FILE_BYTES:,} bytes, got {status.st_size:,}: check the file's name"
+    return ""
 
 
 def _cannot_read(error: OSError | ValueError, named_by: str) -> str:

@@ -13,6 +13,7 @@ Rules:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import stat
@@ -29,7 +30,8 @@ if sys.platform != "win32":
 
 logger = logging.getLogger(__name__)
 
-DIRECTORY_MODE, FILE_MODE = 0o750, 0o640
+DIRECTORY_MODE, FILE_MODE = 0o700, 0o600
+OLD_FILE_MODE = 0o640  # of files that were created up to 0.11.0
 GROUP_DIRECTORY_MODE, GROUP_FILE_MODE = 0o2770, 0o660
 WAKE_SUFFIX = ".wake"
 
@@ -134,12 +136,13 @@ def _create_file(path: Path, gid: int | None) -> None:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
     except FileExistsError:
         status = path.stat()
-        if (
-            gid is not None
-            and status.st_uid == os.geteuid()
-            and (status.st_gid != gid or status.st_mode & 0o777 != mode)
-        ):
+        present = stat.S_IMODE(status.st_mode)
+        is_wrong = present == OLD_FILE_MODE if gid is None else (status.st_gid, present) != (gid, mode)
+        if is_wrong and status.st_uid == os.geteuid():
             _grant(path, gid, mode)
+            for suffix in "-wal", "-shm":
+                with contextlib.suppress(OSError):  # they exist only while the file is open, and may be a sender's
+                    _grant(Path(f"{path}{suffix}"), gid, mode)
         return
     try:
         if gid is not None:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import argparse
+import copy
 import os
 import re
 import shlex
+import sys
 from pathlib import Path
 
 from greenworker.base.units import MINUTE, format_duration
 from greenworker.cli.celery_flags import add_celery_flags
-from greenworker.cli.installer import celery_unit, files, processes, steps, texts
+from greenworker.cli.installer import agreement, celery_unit, files, listing, processes, steps, texts
 from greenworker.cli.installer.files import ServiceFile
 from greenworker.cli.installer.plan import STATE_DIRECTORY, ServicePlan, absolute
 from greenworker.cli.output import print_stderr
@@ -18,23 +20,26 @@ from greenworker.cli.values import duration
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, SettingsError, UsageError
 from greenworker.settings.command_line import add_arguments, config_files, flag_values
 from greenworker.settings.environment_file import read_variables
-from greenworker.settings.ini import CONFIG_VARIABLE, read_file, read_files
+from greenworker.settings.ini import read_file, read_files
 from greenworker.settings.sources import from_overrides
 
-SUMMARY = "Install a project's worker as a systemd service, or uninstall it."
+SUMMARY = "Install a project's worker as a systemd service, list such services, or uninstall one."
 DESCRIPTION = """\
 Run "service install NAME" with sudo in the project's directory, and add the worker's flags. It installs the service
 greenworker@NAME, starts it, and enables it at boot. The service uses this virtual environment and this directory, and
 runs as the directory's owner. The flags go into /etc/greenworker/NAME.ini, which other commands read with -C NAME.
+At the end, it checks that the tasks which the project sends reach the service.
 
 A second run adds its flags to the earlier ones, and reloads the service. It never replaces an edited file.
 
-"service uninstall NAME" stops and removes the service. It keeps the settings and the state."""
+"service uninstall NAME" stops and removes the service. It keeps the settings and the state.
+
+"service list" shows each service's state, project and queues."""
 EPILOG = """\
 exit codes:
-   0  the worker takes tasks
+   0  the worker takes the project's tasks
   64  usage error
-  69  the service is installed, but does not take tasks yet
+  69  the service is installed, but the project's tasks do not reach it yet
   70  the project or the service failed to start
   78  invalid settings
 
@@ -50,9 +55,9 @@ NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
-    parser.usage = "%(prog)s install NAME [-A APP] [OPTIONS]\n       %(prog)s uninstall NAME"
-    parser.add_argument("action", choices=("install", "uninstall"), help="what to do")
-    parser.add_argument("name", metavar="NAME", help="the name of the service, such as shop")
+    parser.usage = "%(prog)s install NAME [-A APP] [OPTIONS]\n       %(prog)s uninstall NAME\n       %(prog)s list"
+    parser.add_argument("action", choices=("install", "uninstall", "list"), help="what to do")
+    parser.add_argument("name", nargs="?", default="", metavar="NAME", help="the name of the service, such as shop")
     parser.add_argument(
         "--from", dest="unit", metavar="UNIT", help="take the user, directory, environment and flags from Celery's unit"
     )
@@ -79,12 +84,16 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run(namespace: argparse.Namespace) -> int:
     """Install or uninstall the service, and return the exit code."""
+    if namespace.action == "list":
+        processes.require_systemd()
+        return listing.list_services()
     if not NAME.fullmatch(namespace.name):
         raise UsageError(f"NAME: expected letters, digits, - and _, such as shop, got {namespace.name!r}")
     if problems := [problem for value in from_overrides(flag_values(namespace)) if (problem := value.convert()[1])]:
         raise SettingsError([str(problem) for problem in problems])
     if not namespace.dry_run:
-        processes.require_root_and_systemd()
+        processes.require_systemd()
+        processes.require_root()
     os.umask(0o022)  # the service must be able to enter the new directories, whatever root's umask is
     if namespace.action == "uninstall":
         return _uninstall(ServicePlan(namespace.name), namespace)
@@ -99,8 +108,11 @@ def run(namespace: argparse.Namespace) -> int:
     changed = [file for file in to_write if files.present_text(file.path) != file.text]
     summary = steps.write_and_check(plan, changed, namespace.wait)
     code = steps.apply(plan, changed, namespace.wait)
+    if code == EXIT_OK:
+        sys.stdout.flush()
+        code = agreement.prove(plan, namespace.wait)
     if code != EXIT_SOFTWARE:
-        _print_next_steps(plan, summary, namespace.unit)
+        _print_next_steps(plan, summary, namespace.unit if code == EXIT_OK else None)
     return code
 
 
@@ -114,23 +126,48 @@ def _plan(namespace: argparse.Namespace) -> ServicePlan:
     plan.add_flags(namespace)
     if plan.ini_file.exists():
         _add_present_files(plan)
-    if files.is_edited(plan.ini_file):
+        files.keep_extra_lines(plan)
+    is_edited = files.is_edited(plan.ini_file)
+    if not is_edited:
+        plan.choose_user()
+    _refuse_ambiguous_variables(plan)
+    view = None if namespace.dry_run else agreement.ask_project(plan, namespace.wait)
+    if view is not None:
+        agreement.add_project(plan, view)
+    if is_edited:
         return plan
-    plan.choose_user()
     if namespace.unit is not None:
         celery_unit.add_project_queues(plan, namespace.wait)
-    plan.add_defaults()
+    if not plan.ini_file.exists():
+        plan.add_defaults(view.config_sections if view else (), view.config_keys if view else ())
+    plan.check_settings()
     return plan
+
+
+def _refuse_ambiguous_variables(plan: ServicePlan) -> None:
+    """Raise SettingsError if the service might read a variable differently than the project does."""
+    path = Path(plan.worker.get("environment_file", plan.environment_file))
+    problems = [f"{path}:{line}: {text}" for line, text in read_variables(read_file(path)).ambiguous]
+    if problems and path != plan.environment_file:
+        advice = f"If the project loads {path} itself, pass --environment-file {plan.environment_file} instead."
+        problems[0] = f"The service is unchanged. {advice}\n{problems[0]}"
+    if problems:
+        raise SettingsError(problems)
 
 
 def _add_present_files(plan: ServicePlan) -> None:
     """Keep the settings that no flag changes. An edited INI file stays whole, and the unit has to agree with it."""
     present = ServicePlan(plan.name)
     is_edited = files.is_edited(plan.ini_file)
-    present.add_files(read_files([plan.ini_file], {}) if is_edited else [read_file(plan.ini_file)])
+    sources = read_files([plan.ini_file], {}) if is_edited else [read_file(plan.ini_file)]
+    own = (each for each in sources if each.path.is_relative_to(plan.ini_file.parent))  # root trusts no base_config
+    present.add_files(own)
     _require_same_project(plan, present)
+    plan.previous = copy.deepcopy(present)
     plan.previous_user = files.installed_user(plan)
     if not is_edited:
+        if not _has_symlink(present.worker["directory"]):  # the same place, but a deploy may switch this path
+            present.worker["directory"] = absolute(Path())
         present.add_sections(plan.sections)
     elif any(plan.sections.values()):
         plan.notes.append(f"Kept {plan.ini_file}, because it has been edited. Your flags do not change it.")
@@ -143,6 +180,10 @@ def _add_present_files(plan: ServicePlan) -> None:
     plan.sections = present.sections
     if plan.worker.get("environment_file") == str(plan.environment_file):
         plan.variables = read_variables(read_file(plan.environment_file)).values | plan.variables
+
+
+def _has_symlink(path: str) -> bool:
+    return os.path.realpath(path) != path
 
 
 def _require_same_project(plan: ServicePlan, present: ServicePlan) -> None:
@@ -160,7 +201,8 @@ def _require_same_project(plan: ServicePlan, present: ServicePlan) -> None:
     if os.path.realpath(theirs) != os.path.realpath(ours):
         raise UsageError(
             f"the service {plan.name} belongs to the project in {theirs}, and not to {ours}. Choose another name, or "
-            f"run this command there. If the project has moved, first change directory in {plan.ini_file}"
+            f"run this command there. If the project has moved, first change directory in {plan.ini_file}. "
+            "If you deploy through a symlink, name the link there"
         )
 
 
@@ -193,12 +235,13 @@ def _print_next_steps(plan: ServicePlan, summary: str, old_unit: str | None) -> 
         "Check it, and get advice": f"sudo {shlex.join(texts.program())} doctor -C {plan.name}",
     }
     if old_unit is not None:
-        commands["Stop Celery's worker"] = f"sudo systemctl disable --now {shlex.quote(Path(old_unit).name)}"
+        restart = f" && sudo systemctl restart {plan.unit_name}" if plan.restart_after_old_unit else ""
+        commands["Stop Celery's worker"] = f"sudo systemctl disable --now {shlex.quote(Path(old_unit).name)}{restart}"
     print("", *(f"  {purpose + ':':<28}{command}" for purpose, command in commands.items()), sep="\n")
-    if re.search(rf"broker +sqlite:/+{STATE_DIRECTORY}", summary):
+    if re.search(rf"broker +sqlite:/+{STATE_DIRECTORY}", summary) and not plan.file_group:
         print(
-            "\nThe service has an embedded broker of its own. Programs that send tasks find it only if they run with\n"
-            f"{CONFIG_VARIABLE}={plan.ini_file}, as {plan.account.pw_name} or as a member of [broker] file_group."
+            f"\nOnly {plan.account.pw_name} can send tasks to this service's embedded broker. If your web server runs "
+            "as another user,\nrun this command again with its group, as in --broker-file-group www-data."
         )
 
 

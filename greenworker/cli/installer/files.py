@@ -21,6 +21,7 @@ from pathlib import Path
 from greenworker.base.records import record
 from greenworker.cli.installer import texts
 from greenworker.cli.installer.plan import ServicePlan
+from greenworker.cli.output import print_stderr
 from greenworker.errors import GreenworkerError
 
 UNIT_DIRECTORY = Path("/etc/systemd/system")
@@ -52,6 +53,23 @@ def installed_user(plan: ServicePlan) -> str | None:
     return found[1] if found else None
 
 
+def keep_extra_lines(plan: ServicePlan) -> None:
+    """Add to ``plan`` what earlier runs have written for --from, --gid and --umask, unless it sets that anew."""
+    path = drop_in_directory(plan) / EXTRA_DROP_IN
+    if is_edited(path):
+        return
+    given = {line.partition("=")[0] for lines in plan.unit.values() for line in lines}
+    section = ""
+    for line in (present_text(path) or "").splitlines():
+        key, _, value = line.partition("=")
+        if line.startswith("["):
+            section = line.strip("[]")
+        elif key == "Group":
+            plan.group = plan.group or value
+        elif key not in given:
+            plan.unit[section].append(line)
+
+
 def files_of(plan: ServicePlan) -> list[ServiceFile]:
     """Return the files of a service, the template first."""
     files = [
@@ -61,6 +79,8 @@ def files_of(plan: ServicePlan) -> list[ServiceFile]:
     ]
     if text := texts.extra_drop_in_text(plan):
         files.append(ServiceFile(drop_in_directory(plan) / EXTRA_DROP_IN, text))
+    if plan.project_file is not None:
+        files.append(ServiceFile(plan.pointer_file, texts.pointer_text(plan)))
     if plan.worker.get("environment_file") == str(plan.environment_file):
         shown = texts.environment_text(plan, masked=True)
         files.append(ServiceFile(plan.environment_file, texts.environment_text(plan), shown))
@@ -108,29 +128,42 @@ def write(file: ServiceFile, plan: ServicePlan) -> None:
 
 
 def let_service_read_settings(plan: ServicePlan) -> None:
-    """Give the private files that exist to the service's user, who may be another than when they were written."""
+    """Give the private files that exist to the service's present user and ``file_group``.
+
+    An INI file that everyone may read stays so, because senders may depend on that. A symlink leads to another's file.
+    """
     for path in plan.ini_file, plan.environment_file:
-        if path.exists() and not path.stat().st_mode & stat.S_IROTH:
+        if not path.exists() or path.is_symlink():
+            continue
+        is_public = bool(path.stat().st_mode & stat.S_IROTH)
+        if is_public and path == plan.environment_file:
+            print_stderr(f"Note: Everyone could read {path}. From now on, only the service and its file_group can.")
+        if not is_public or path == plan.environment_file:
             _let_only_service_read(path, plan)
 
 
 def _let_only_service_read(path: Path, plan: ServicePlan) -> None:
     """The members of ``file_group`` may read too, because senders need the settings to find the embedded broker."""
     account = plan.account
-    if plan.file_group or _is_only_member(account):
+    gid = plan.gid if plan.file_group else account.pw_gid
+    is_member = account.pw_uid == 0 or gid in os.getgrouplist(account.pw_name, account.pw_gid)
+    if is_member if plan.file_group else _is_only_member(account):
         with contextlib.suppress(OSError):  # it has none
             os.removexattr(path, _ACL_ATTRIBUTE)
-        os.chown(path, 0, plan.gid if plan.file_group else account.pw_gid)
+        os.chown(path, 0, gid)
         path.chmod(0o640)
         return
-    entries = ((_OWNER, 6, 0), (_NAMED_USER, 4, account.pw_uid), (_GROUP, 0, 0), (_MASK, 4, 0), (_OTHERS, 0, 0))
+    os.chown(path, 0, gid if plan.file_group else 0)
+    group = (_GROUP, 4 if plan.file_group else 0, 0)
+    entries = ((_OWNER, 6, 0), (_NAMED_USER, 4, account.pw_uid), group, (_MASK, 4, 0), (_OTHERS, 0, 0))
     acl = struct.pack("<I", _ACL_VERSION) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
     try:
         os.setxattr(path, _ACL_ATTRIBUTE, acl)
     except OSError as exc:
+        fix = f"Add that user to {plan.file_group}" if plan.file_group else "Give that user a group of their own"
         raise GreenworkerError(
-            f"cannot keep {path.name} from the other members of {account.pw_name}'s group, because its file system "
-            f"refuses ACLs ({exc.strerror}). Give that user a group of their own"
+            f"cannot let {account.pw_name} read {path.name} without the rest of their group, because its file system "
+            f"refuses ACLs ({exc.strerror}). {fix}"
         ) from None
 
 

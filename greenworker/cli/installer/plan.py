@@ -6,11 +6,15 @@ import argparse
 import os
 import pwd
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from greenworker.app.own_service import PROJECT_SUFFIX
+from greenworker.base.releases import through_current
 from greenworker.cli.celery_flags import ignored_flags
+from greenworker.cli.installer.proc import parent_of, process_environment
 from greenworker.cli.process import parse_umask, working_directory
 from greenworker.cli.users import find_account, find_group
 from greenworker.errors import SettingsError, UsageError
@@ -37,7 +41,10 @@ class ServicePlan:
     variables: dict[str, str] = field(default_factory=dict)
     unit: dict[str, list[str]] = field(default_factory=lambda: {"Unit": [], "Service": []})
     group: str | None = None  # instead of the user's own
-    previous_user: str | None = None  # if the service is installed already
+    previous: ServicePlan | None = None  # what its files say, if it is installed already
+    previous_user: str | None = None  # the one in its present unit
+    restart_after_old_unit: bool = False
+    project_file: str | None = None  # by which the project's senders find the service
     notes: list[str] = field(default_factory=list)
 
     @property
@@ -52,6 +59,11 @@ class ServicePlan:
     def environment_file(self) -> Path:
         """The service's own environment file, which the settings need not name."""
         return SERVICE_DIRECTORY / f"{self.name}.env"
+
+    @property
+    def pointer_file(self) -> Path:
+        """The file that has ``project_file``."""
+        return SERVICE_DIRECTORY / f"{self.name}{PROJECT_SUFFIX}"
 
     @property
     def worker(self) -> dict[str, str]:
@@ -72,6 +84,15 @@ class ServicePlan:
         """The service's group. systemd gives the state directory to it at each start, so ``file_group`` comes first."""
         name = self.file_group or self.group
         return self.account.pw_gid if name is None else find_group(name, "the service's group").gr_gid
+
+    @property
+    def needs_restart(self) -> bool:
+        """Whether settings change that a reload does not apply."""
+
+        def fixed(plan: ServicePlan) -> object:
+            return plan.sections.get("http", {}), any(header.startswith("worker ") for header in plan.sections)
+
+        return self.previous is not None and fixed(self.previous) != fixed(self)
 
     def add_settings(self, values: Mapping[tuple[str, str], str]) -> None:
         for (section, key), text in values.items():
@@ -136,15 +157,31 @@ class ServicePlan:
             self.worker["user"] = find_account(str(owner), f"the owner of {directory} (or --user)").pw_name
         self.worker["user"] = self.account.pw_name
 
-    def add_defaults(self) -> None:
-        """Add what every new INI file has. Raise SettingsError if a setting is invalid."""
-        self.worker.setdefault("state_directory", str(STATE_DIRECTORY / self.name))
-        if not any(header.startswith("worker ") for header in self.sections):  # named workers have a supervisor anyway
-            self.worker.setdefault("processes", "1")
-        self.sections.setdefault("log", {}).setdefault("format", "text")
+    def inside_directory(self, path: str) -> str:
+        """Return a path of the project as it is reached through ``directory``, which may be a symlink."""
+        directory = self.worker["directory"]
+        real = os.path.realpath(directory)
+        return str(Path(directory, Path(path).relative_to(real))) if Path(path).is_relative_to(real) else path
+
+    def add_defaults(self, base_sections: Collection[str], base_keys: Collection[str]) -> None:
+        """Add what every new INI file has, unless ``base_config`` has it."""
+        defaults = {
+            ("worker", "state_directory"): str(STATE_DIRECTORY / self.name),
+            ("worker", "environment_file"): str(self.environment_file),
+            ("log", "format"): "text",
+        }
+        if not any(header.startswith("worker ") for header in (*self.sections, *base_sections)):
+            defaults["worker", "processes"] = "1"  # named workers have a supervisor anyway
+        for (section, key), text in defaults.items():
+            if f"{section}.{key}" not in base_keys:
+                self.sections.setdefault(section, {}).setdefault(key, text)
+
+    def check_settings(self) -> None:
+        """Raise SettingsError if a setting is invalid, and add a note if variables cannot be kept."""
         given = {(header, key): text for header, values in self.sections.items() for key, text in values.items()}
+        given.pop(("worker", "environment_file"), None)  # it may not exist yet
         load_settings(overrides={name: given[name] for name in given if name in ROW_BY_NAME}, environ={})
-        named = self.worker.setdefault("environment_file", str(self.environment_file))
+        named = self.worker.get("environment_file", "the project's environment file")
         if self.variables and named != str(self.environment_file):
             self.notes.append(
                 f"The service lacks these variables, unless {named} sets them: {', '.join(self.variables)}."
@@ -152,14 +189,26 @@ class ServicePlan:
 
 
 def absolute(path: str | Path) -> str:
-    """Return an absolute path that keeps its symlinks, because a deploy may switch one to the next release."""
-    return os.path.normpath(Path(working_directory(_variables_before_sudo()), path))
+    """Return an absolute path that leads through a deploy's symlink, because the next deploy switches that link."""
+    real, entered = Path.cwd(), _directory_as_entered()
+    whole = Path(os.path.normpath(Path(entered, path)))
+    if whole.is_relative_to(real) and not whole.is_relative_to(entered):
+        whole = entered / whole.relative_to(real)
+    return through_current(str(whole))
 
 
-def _variables_before_sudo() -> Mapping[str, str]:
-    """sudo removes PWD, which alone tells through which symlink the shell has entered the directory."""
-    try:
-        words = Path(f"/proc/{os.getppid()}/environ").read_text(errors="surrogateescape").split("\0")
-    except OSError:  # the parent belongs to another user
-        return os.environ
-    return dict(word.partition("=")[::2] for word in words) if "SUDO_USER" in os.environ else os.environ
+def _directory_as_entered() -> str:
+    """Only a shell's PWD tells through which symlink it has entered the directory, and sudo and su remove that."""
+    real = os.getcwd()  # noqa: PTH109 - as working_directory has it
+    names = map(working_directory, _environments())
+    return next((name for name in names if name != real), real)
+
+
+def _environments() -> Iterator[Mapping[str, str]]:
+    """Yield the environment of this process, and those with which its ancestors were started."""
+    yield os.environ
+    pid = os.getppid()
+    with suppress(OSError):  # that process belongs to another user, or has exited
+        while pid > 1:
+            yield process_environment(pid)
+            pid = parent_of(pid)

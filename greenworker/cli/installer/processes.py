@@ -14,7 +14,7 @@ from greenworker.base.units import format_duration
 from greenworker.cli.installer.plan import ServicePlan
 from greenworker.cli.installer.texts import program
 from greenworker.errors import GreenworkerError, UsageError
-from greenworker.service.systemd import WAITING_FOR_BROKER
+from greenworker.service.systemd import CRASHING, WAITING_FOR_BROKER
 
 SYSTEMCTL_TIMEOUT = 60.0  # seconds, like the next two
 POLL_INTERVAL = 0.2
@@ -38,7 +38,7 @@ class UnitState:
 
     @property
     def has_exited(self) -> bool:
-        return self.is_stopped or self.substate.startswith("auto-restart")
+        return self.is_stopped or self.substate.startswith("auto-restart") or self.status.startswith(CRASHING)
 
     @property
     def is_consuming(self) -> bool:
@@ -53,19 +53,28 @@ class UnitState:
         return self.active == "active" and self.status.startswith(WAITING_FOR_BROKER)
 
 
-def require_root_and_systemd() -> None:
-    """Raise UsageError unless this process can manage the system's services."""
+def require_systemd() -> None:
+    """Raise UsageError unless the machine runs systemd."""
     if not Path("/run/systemd/system").is_dir():  # see sd_booted(3)
         raise UsageError("expected a machine that runs systemd, and this one does not. --dry-run works without it")
+
+
+def require_root() -> None:
+    """Raise UsageError unless this process can manage the system's services."""
     if os.geteuid() != 0:
         raise UsageError(f"expected root's rights. Run it as: sudo {' '.join(program())} service ...")
 
 
 def systemctl(*arguments: str, timeout: float = SYSTEMCTL_TIMEOUT) -> str:
     """Return the output of systemctl, or raise GreenworkerError."""
-    done = _run(["systemctl", *arguments], timeout)
+    return output_of(["systemctl", *arguments], f"systemctl {' '.join(arguments)}", timeout)
+
+
+def output_of(command: Sequence[str], purpose: str, timeout: float = SYSTEMCTL_TIMEOUT, **options: Any) -> str:
+    """Return the output of a command, or raise GreenworkerError."""
+    done = _run(command, timeout, **options)
     if done.returncode:
-        raise GreenworkerError(f"systemctl {' '.join(arguments)} failed: {done.stderr.strip()}")
+        raise GreenworkerError(f"{purpose} failed: {done.stderr.strip() or f'exit code {done.returncode}'}")
     return done.stdout
 
 
@@ -114,9 +123,9 @@ def journal(invocation: str) -> str:
 
 
 def run_as_service(
-    plan: ServicePlan, arguments: Sequence[str], variables: Mapping[str, str], timeout: float
+    plan: ServicePlan, command: Sequence[str], variables: Mapping[str, str], timeout: float
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command of greenworker as the service would, and without root's rights, unless it has them too."""
+    """Run a command as the service would, and without root's rights, unless it has them too."""
     account = plan.account
     environ = {name: os.environ[name] for name in ("LANG", "LD_LIBRARY_PATH") if name in os.environ}
     environ |= {"PATH": SERVICE_PATH, "HOME": account.pw_dir, "USER": account.pw_name, "LOGNAME": account.pw_name}
@@ -125,7 +134,7 @@ def run_as_service(
         groups = os.getgrouplist(account.pw_name, account.pw_gid)
         user = {"user": account.pw_uid, "group": plan.gid, "extra_groups": groups}
     try:
-        return _run([*program(), *arguments], timeout, env={**environ, **variables}, cwd="/", **user)
+        return _run(command, timeout, env={**environ, **variables}, cwd="/", **user)
     except GreenworkerError as exc:
         if isinstance(exc.__cause__, PermissionError):
             raise GreenworkerError(

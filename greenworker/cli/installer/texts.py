@@ -12,6 +12,7 @@ from pathlib import Path
 
 import greenworker
 from greenworker.cli.installer.plan import STATE_DIRECTORY, ServicePlan, absolute
+from greenworker.cli.users import find_group
 from greenworker.errors import GreenworkerError
 from greenworker.settings.environment_file import format_variable
 from greenworker.settings.secrets import MASK, has_password, mask
@@ -20,6 +21,7 @@ from greenworker.settings.table import find_row
 TEMPLATE = "greenworker@.service"
 COMMENTS = {
     ("worker", "user"): "Commands that root runs switch to this user. After a change here, run service install again.",
+    ("worker", "base_config"): "The file that the project's code names. The settings here override it.",
     ("worker", "processes"): "With this setting, a reload starts the new code beside the old, so tasks never pause.",
     (
         "task",
@@ -27,7 +29,7 @@ COMMENTS = {
     ): "With process, each task has a process to itself. Ask greenworker doctor which could do without.",
     ("log", "format"): "The journal keeps the fields in any case, so journalctl TASK_ID=... finds a task's lines.",
 }
-_FIRST_KEYS = ("app", "directory", "user", "environment_file", "state_directory")
+_FIRST_KEYS = ("app", "directory", "user", "base_config", "environment_file", "state_directory")
 _SECRET_NAME = re.compile(r"KEY|SECRET|TOKEN|PASS|CREDENTIAL|DSN", re.IGNORECASE)
 _PLAIN_WORD = re.compile(r"[\w@+=:,./-]+", re.ASCII)
 
@@ -37,7 +39,7 @@ def program() -> list[str]:
     script = Path(absolute(sys.argv[0]))
     if script.name == "greenworker" and os.access(script, os.X_OK):
         return [str(script)]
-    return [sys.executable, "-P", "-m", "greenworker"]
+    return [absolute(sys.executable), "-P", "-m", "greenworker"]
 
 
 def template_text() -> str:
@@ -59,10 +61,10 @@ def drop_in_text(plan: ServicePlan) -> str:
         "[Service]",
         *_identity_lines(plan),
         "ExecStart=",
-        f"ExecStart={_command('worker', '-C', str(plan.ini_file))}",
+        f"ExecStart={_command(plan, 'worker', '-C', str(plan.ini_file))}",
         "ExecReload=",
-        f"ExecReload={_command('check-config', '--import', '-C', str(plan.ini_file))}",
-        f"ExecReload={_command('reload', '--wait', '10m')}",
+        f"ExecReload={_command(plan, 'check-config', '--import', '-C', str(plan.ini_file))}",
+        f"ExecReload={_command(plan, 'reload', '--wait', '10m')}",
         "SyslogIdentifier=%i",
         "# Tasks may use the same files as their user, except that /etc, /usr and /boot are read-only.",
         "ProtectSystem=full",
@@ -70,6 +72,8 @@ def drop_in_text(plan: ServicePlan) -> str:
         "PrivateTmp=no",
         "RemoveIPC=no",
     ]
+    if not plan.file_group:  # or the other members of the user's group could replace the broker's file
+        lines.append("StateDirectoryMode=0700")
     if "environment_file" in plan.worker:
         lines += ["# The worker reads its environment file itself, and again at each reload.", "EnvironmentFile="]
     if libraries := plan.variables.get("LD_LIBRARY_PATH"):  # Python may need it before it can read that file
@@ -80,10 +84,11 @@ def drop_in_text(plan: ServicePlan) -> str:
 def extra_drop_in_text(plan: ServicePlan) -> str:
     """Return the lines that come from an old unit or from flags such as --umask, if there are any."""
     service = list(plan.unit["Service"])
-    if plan.group is not None and not plan.file_group:
-        service.append(f"Group={_group_name(plan.gid)}")
+    if plan.group is not None:  # Group= belongs to file_group, if there is one
+        key = "SupplementaryGroups" if plan.file_group else "Group"
+        service.append(f"{key}={_group_name(find_group(plan.group, '--gid').gr_gid)}")
     sections = {"Unit": plan.unit["Unit"], "Service": service}
-    return "".join("\n".join([f"[{name}]", *lines, ""]) for name, lines in sections.items() if lines)
+    return "".join("\n".join([f"[{name}]", *dict.fromkeys(lines), ""]) for name, lines in sections.items() if lines)
 
 
 def _identity_lines(plan: ServicePlan) -> Iterator[str]:
@@ -111,8 +116,9 @@ def _group_name(gid: int) -> str:
         return str(gid)
 
 
-def _command(*arguments: str) -> str:
-    words = [*program(), *arguments]
+def _command(plan: ServicePlan, *arguments: str) -> str:
+    executable, *flags = program()
+    words = [plan.inside_directory(executable), *flags, *arguments]
     if _PLAIN_WORD.fullmatch(words[0]):
         return " ".join(words)
     # systemd refuses a program with quotation marks in its path, but not such an argument.
@@ -147,6 +153,12 @@ def _without_secret(header: str, key: str, text: str) -> str:
     row = find_row(header, key)
     is_secret = row is not None and row.secret and (key != "url" or has_password(text))
     return mask(text.split()) if is_secret else text
+
+
+def pointer_text(plan: ServicePlan) -> str:
+    """Return the file by which the project's senders find the service."""
+    comment = f"# If this project names no broker, it sends its tasks to the broker of {plan.unit_name}."
+    return f"{comment}\n{plan.project_file}\n"
 
 
 def environment_text(plan: ServicePlan, *, masked: bool = False) -> str:
