@@ -18,6 +18,7 @@ from importlib import import_module
 from typing import Any, ClassVar, Self
 from weakref import WeakSet
 
+from greenworker.base.named_pool import NAMED_POOL
 from greenworker.green.task_runs import reported_wait
 from greenworker.integrations.calls import limits as host_limits
 from greenworker.integrations.reuse.idle import (
@@ -112,8 +113,8 @@ class SharingTransport:
             self._context = verify
             self._trust = object()
         limits = options["limits"]
-        is_limited = limits.max_connections is not None and limits is not self.httpx._config.DEFAULT_LIMITS
-        self._limit = ConnectionLimit(limits.max_connections) if is_limited else None
+        self._limit = ConnectionLimit(limits.max_connections)
+        self._has_default_limits = limits is self.httpx._config.DEFAULT_LIMITS
 
     def __getattr__(self, name: str) -> Any:
         """Become an ordinary transport once its pool is asked for. Guards against internal hosts change that."""
@@ -134,7 +135,7 @@ class SharingTransport:
         url = request.url
         server = url.raw_scheme, url.raw_host, url.port, request.extensions.get("sni_hostname")
         key = server, self._trust, socket_functions()
-        admitted = threading.Event() if self._limit else None
+        admitted = threading.Event() if self._is_limited() else None
         transport = None
         try:
             self._wait_for_limit(request, admitted)
@@ -153,9 +154,13 @@ class SharingTransport:
             response.stream = self.stream_class(response.stream, release)
         return response
 
+    def _is_limited(self) -> bool:
+        """The default limit is lifted, as in ``http_speedups``, unless the project has named its pool."""
+        return NAMED_POOL.is_set if self._has_default_limits else self._options["limits"].max_connections is not None
+
     def _wait_for_limit(self, request: Any, admitted: Any) -> None:
         timeout = request.extensions.get("timeout", {}).get("pool")
-        if self._limit and not self._limit.acquire(admitted, timeout):
+        if admitted is not None and not self._limit.acquire(admitted, timeout):
             size = self._options["limits"].max_connections
             raise self.httpx.PoolTimeout(f"all {size} connections were busy for {timeout} s: raise max_connections")
 
@@ -166,7 +171,7 @@ class SharingTransport:
         return transport
 
     def _release(self, key: Hashable, transport: Any, admitted: Any, is_complete: bool, *, is_clean: bool) -> None:
-        if self._limit:
+        if admitted is not None:
             self._limit.release(admitted)
         if transport is None:
             return

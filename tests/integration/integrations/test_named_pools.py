@@ -168,7 +168,12 @@ def serving() -> Iterator[Service]:
 
 @pytest.mark.parametrize(
     ("kind", "flags", "library"),
-    [(CELERY, "gevent", "httpx"), (OURS, "gevent", "httpx"), (OURS, "eventlet --thread-safe", "httpx2")],
+    [
+        (CELERY, "gevent", "httpx"),
+        (OURS, "gevent", "httpx"),
+        (OURS, "gevent --worker-reuse-connections", "httpx"),
+        (OURS, "eventlet --thread-safe", "httpx2"),
+    ],
 )
 def test_a_global_httpx_client_keeps_its_limit(project: Project, kind: str, flags: str, library: str) -> None:
     def running() -> int:
