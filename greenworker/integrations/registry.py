@@ -21,6 +21,7 @@ from greenworker.catalog.rows import Kind, Row
 from greenworker.green import unpatching
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, call_when_imported, patch_when_imported
+from greenworker.integrations.calls.accounts import Accounts
 
 if TYPE_CHECKING:
     from greenworker.integrations.drivers.threads import DriverThreads
@@ -60,11 +61,16 @@ class Registry:
         for row in self._rows(Kind.REUSE):
             call_when_imported(row.module, partial(self.install, row.name, get_backend(pool)))
 
-    def observe_calls(self) -> None:
+    def observe_calls(self, *, by_account: bool = True) -> None:
         """Install the hooks of each client once it is imported. Idempotent."""
         if not self.is_observing:
+            Accounts.are_needed = by_account
             self.is_observing = True
             self._install_when_imported(Kind.OBSERVER)
+
+    def limit_calls(self) -> None:
+        """Install the hooks for ``[host PATTERN]``. They wrap those of ``observe_calls``, so call that first."""
+        self._install_when_imported(Kind.LIMITER)
 
     def time_queries(self) -> None:
         """Install the hooks of each database library once it is imported. Idempotent."""
@@ -106,13 +112,10 @@ class Registry:
         self.states[name] = ACTIVE
         return True
 
-    def let_block(self, name: str) -> bool:
-        """Turn off the integration of a driver that would block without it. Return whether it was active."""
-        if self.states.get(name) != ACTIVE:
-            return False
-        self.states[name] = DISABLED
-        self._threads[name].is_enabled = False
-        return True
+    def held_back(self) -> list[str]:
+        """Return the packages of the drivers that block as in Celery's pool, and would yield with --thread-safe."""
+        names = [name for name, threads in self._threads.items() if threads.is_held_back()]
+        return [INTEGRATIONS[name].module.partition(".")[0] for name in names]
 
     def is_off(self, name: str) -> bool:
         """Return whether an integration is disabled or has declined."""

@@ -32,6 +32,7 @@ from greenworker.settings.named import (
     GREEN,
     ISOLATIONS,
     KEEP_FAILED,
+    HostSettings,
     LimitSettings,
     PeriodicSettings,
     QueueSettings,
@@ -102,7 +103,8 @@ class TaskSettings:
         False,
         Boolean(),
         "Say that the tasks are thread-safe. With isolation = auto, they then run green, although the project was "
-        "written for prefork. The worker warns if it notices shared state, but never moves a task.",
+        "written for prefork. The worker warns if it notices shared state, but never moves a task. With -P gevent or "
+        "-P eventlet, it lets tasks overlap where Celery's pool blocks, as during the queries of psycopg2.",
         flags=("--thread-safe",),
     )
     time_limit: float | None = optional(
@@ -355,6 +357,12 @@ class ClusterSettings:
         "Listen to other nodes' events, to track which are alive and take part in elections.",
         switches=(("--without-gossip", "no"),),
     )
+    revoke_expires: float = setting(
+        3 * units.HOUR,
+        Duration(),
+        "A worker that starts later than this after a revoke runs new tasks with the revoked id or stamp; 0 means "
+        "never. A Celery project can also set the variable CELERY_WORKER_REVOKE_EXPIRES.",
+    )
     store_url: str | None = optional(
         STORE_URL,
         "PostgreSQL or Redis server for shared limits, locks and the history, if the broker cannot keep them.",
@@ -428,7 +436,8 @@ class GuardianSettings:
         5 * units.MINUTE,
         Duration(minimum=2 * units.SECOND),
         "If the event loop is blocked for this long without using CPU, the worker logs the task, requeues its messages "
-        "and exits with code 75 so that it can be restarted (gevent and eventlet pools).",
+        "and exits with code 75 so that it can be restarted (gevent and eventlet pools). In a Celery project that "
+        "names one of those pools, that happens only if this is set.",
     )
 
 
@@ -556,6 +565,7 @@ class Settings:
     queues: Mapping[str, QueueSettings] = field(default_factory=_empty_mapping)
     routes: Mapping[str, RouteSettings] = field(default_factory=_empty_mapping)
     limits: Mapping[str, LimitSettings] = field(default_factory=_empty_mapping)
+    hosts: Mapping[str, HostSettings] = field(default_factory=_empty_mapping, kw_only=True)
     tasks: Mapping[str, TaskPatternSettings] = field(default_factory=_empty_mapping, kw_only=True)
     periodic: Mapping[str, PeriodicSettings] = field(default_factory=_empty_mapping)
     workers: Mapping[str, Any] = field(default_factory=_empty_mapping, kw_only=True)  # see named_workers

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -17,12 +17,13 @@ from kombu.clocks import LamportClock
 from greenworker.app.limits import limits_of
 from greenworker.app.services import failed_store, open_broadcasts, start_log
 from greenworker.app.task_sections import fixed_time_limits, has_history, prepare_tasks
-from greenworker.base.resources import available_bytes
+from greenworker.base.resources import available_bytes, resident_bytes
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import Delivery
 from greenworker.broker.events import EventBuffer, EventDispatcher
 from greenworker.broker.replacer import Replacer
 from greenworker.consumer.strategy import TaskServices
+from greenworker.errors import BrokerError, StateFolderError
 from greenworker.execution.early_acks import EarlyAcks
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.interruption import TimedCalls
@@ -33,6 +34,7 @@ from greenworker.execution.request import Request, Stage
 from greenworker.execution.settlement import Settler
 from greenworker.execution.subprocesses import track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
+from greenworker.green.stacks import log_without_locks
 from greenworker.green.switch_timer import SwitchTimer
 from greenworker.green.thread_jobs import attribute_jobs_to_submitters
 from greenworker.integrations.django.release import uses_django
@@ -63,18 +65,21 @@ from greenworker.scheduling.gates.task_controls import TaskControls
 from greenworker.scheduling.scheduler import Scheduler
 from greenworker.scheduling.stats import TaskStats
 from greenworker.settings import Settings
-from greenworker.settings.baseline import has_fixed_concurrency
+from greenworker.settings.baseline import has_fixed_concurrency, switches_as_in_celery
 from greenworker.settings.state import state_directory
 from greenworker.worker.failure_keeper import FailureKeeper
 from greenworker.worker.limits import WorkerLimits
+from greenworker.worker.parked_tasks import ParkedTasks
 from greenworker.worker.recovery import Recovery, inflight_key
 from greenworker.worker.scheduling import make_pacer, make_statistics, queue_order
 from greenworker.worker.state_db import StateDB
 
 if TYPE_CHECKING:
     from greenworker.broker.publisher import Publisher
+    from greenworker.scheduling.stats import Statistics
     from greenworker.worker.controller import WorkController
     from greenworker.worker.history_writer import HistoryWriter
+    from greenworker.worker.host_limits import HostLimits
 
 logger = logging.getLogger(__name__)
 
@@ -100,6 +105,7 @@ class Execution:
             worker.backend, worker.timer, worker.settings.guardian.block_after, self._releases.for_coroutines
         )
         self.hub_calls = HubCalls(worker.backend)
+        self.host_limits = self._make_host_limits()
         self.replacer = Replacer(app.publisher)
         self.results = worker.engine.results(app)
         self.broadcasts = open_broadcasts(worker.settings)
@@ -115,6 +121,8 @@ class Execution:
         self.costs = _task_costs(worker)
         self.history_writer = self._make_history_writer()
         self.key_counts = KeyCounts(app, worker.clock)
+        is_celery = app.engine is not None
+        self.parked_tasks = ParkedTasks(worker.settings, lambda: worker.restart_wanted) if is_celery else None
         self._middleware = MiddlewareStack()
         dead_letters = DeadLetters(self.replacer, worker.ledger, worker.queues, worker.clock, worker.hostname)
         self._settler = self._make_settler(dead_letters)
@@ -142,7 +150,7 @@ class Execution:
             run_in_slot=self._run_in_slot,
             on_deaths=self._refresh_prefetch,
         )
-        self._statistics = make_statistics(worker, self._is_limited, self.limits.scheduler_lock)
+        self._statistics = self._make_statistics()
         self.database_gate = self._make_database_gate()
         self.children = worker.isolation.make_gate(
             engine=worker.engine,
@@ -150,6 +158,7 @@ class Execution:
             statistics=self._statistics,
             timer=worker.timer,
             send_event=self.events.send,
+            connect_child=None if self.host_limits is None else self.host_limits.arbiter.connect_child,
         )
         runner = HookRunner(worker.timer, self.coroutines, limits=worker.capabilities.limits)
         self._middleware.use(
@@ -190,7 +199,7 @@ class Execution:
         """Install the hooks, also if only children run tasks: they tell which parts of a run's time are known."""
         settings = self._worker.settings.worker
         if settings.observe_calls:
-            registry.observe_calls()
+            registry.observe_calls(by_account=settings.has_auto_concurrency)
         if settings.time_breakdown:
             registry.time_queries()
 
@@ -225,6 +234,24 @@ class Execution:
     def blame(self, task_id: str) -> None:
         """Record that this task is why the process exits: see PoisonDetector.blame. Called from a native thread."""
         self.poison_detector.blame(task_id, self._worker.ledger.at(Stage.RUNNING), start_log(self._worker.settings))
+
+    def excuse_death(self) -> None:
+        """Keep a kill from now on from counting against the running tasks. Takes no lock, and does not wait."""
+        detector, max_memory = self.poison_detector, self._worker.settings.worker.max_memory
+        # The supervisor also sends SIGTERM for max_memory, and a task that goes on growing is to blame then.
+        if detector.is_excused or (max_memory is not None and resident_bytes() > max_memory):
+            return
+        detector.is_excused = True
+        if detector.running:
+            self._worker.backend.original("_thread", "start_new_thread")(self._write_excuses, ())
+
+    def _write_excuses(self) -> None:
+        try:
+            with closing(start_log(self._worker.settings)) as log:
+                self.poison_detector.excuse(log)
+        except (BrokerError, StateFolderError) as exc:
+            text = "If this worker is killed, that will count as a crash of its running tasks: %s"
+            log_without_locks(self._worker.backend.original("select", "poll"), logger, logging.WARNING, text, exc)
 
     def _is_limited(self, name: str) -> bool:
         """Return whether a task has a ``max_running``, from its code, the settings or remote control."""
@@ -266,6 +293,8 @@ class Execution:
         if self.fair is not None:
             yield self.fair
         yield from self.limits.limiters
+        if self.host_limits is not None:
+            yield self.host_limits.middleware
         if self.children is not None:
             yield self.children
             yield self.children.examinations
@@ -280,6 +309,8 @@ class Execution:
             yield self.history_writer
         yield self.costs  # inside the writer, so that it has stopped the stopwatch by then
         yield self.key_counts
+        if self.parked_tasks is not None:
+            yield self.parked_tasks
         if worker.measures is not None:
             yield worker.measures
         yield StartedResults(app.tasks, app.result_store, worker.hostname)
@@ -291,6 +322,19 @@ class Execution:
         is_as_in_celery = worker.baseline.is_prefork_sized or worker.baseline.is_threaded
         takes_turns = not (is_as_in_celery and has_fixed_concurrency(worker.settings))
         return DatabaseGate(self._statistics, worker.clock, self._wake_scheduler, takes_turns=takes_turns)
+
+    def _make_statistics(self) -> Statistics:
+        statistics = make_statistics(self._worker, self._is_limited, self.limits.scheduler_lock)
+        if self.host_limits is not None:
+            statistics.host_waits = self.host_limits.arbiter.waits.report
+        return statistics
+
+    def _make_host_limits(self) -> HostLimits | None:
+        if not self._worker.settings.hosts:
+            return None
+        from greenworker.worker.host_limits import HostLimits  # most workers have none
+
+        return HostLimits(self._worker, self.hub_calls)
 
     def _make_history_writer(self) -> HistoryWriter | None:
         if not has_history(self._worker.settings):
@@ -424,12 +468,12 @@ def ordered_middleware(
     context: StartContext,
     runner: HookRunner,
     releases: Releases,
-    worker_only: Iterable[Middleware] = (),
+    own: Iterable[Middleware] = (),
 ) -> Iterator[Middleware]:
-    """Yield all middleware of a worker or, without ``worker_only``, of a child process, outermost first."""
+    """Yield all middleware of a worker or a child process, outermost first. ``own`` is what only that one has."""
     yield context  # all other middleware may call the project's code
     yield KeysInLog(worker.app)  # before anything logs
-    yield from worker_only
+    yield from own
     for each in project_middleware(worker.app):  # around the signals, which Celery's tracer sends itself
         yield ProjectMiddleware(each, runner)
     yield Signals(worker.clock, lambda: worker.consumer)  # around the hooks, as in Celery
@@ -440,7 +484,8 @@ def ordered_middleware(
 def _prepare_project(worker: WorkController, context: StartContext) -> None:
     tasks = [getattr(task, "celery", task) for task in worker.app.tasks.values()]
     if worker.capabilities.green:  # elsewhere, a thread does not know which run has started it
-        TaskAttributes(worker.baseline.concurrency).intercept(tasks)
+        if not switches_as_in_celery(worker.settings):  # there, tasks may count on seeing each other's writes
+            TaskAttributes(worker.baseline.concurrency).intercept(tasks)
         RunOutput().intercept()
         attribute_jobs_to_submitters()
     worker.isolation.watch_green_runs()

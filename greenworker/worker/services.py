@@ -84,11 +84,20 @@ class ResultsStep(StartStopStep[Execution]):
         return parent.results
 
 
+class ParkedTasksStep(StartStopStep[Execution]):
+    """Looks after a Celery project's parked tasks. It stops after the side queues, which park them."""
+
+    name = "parked_tasks"
+
+    def create(self, parent: Execution) -> object:
+        return parent.parked_tasks
+
+
 class LimitsStep(StartStopStep[Execution]):
     """The limit store's client, its gates, and the side queues. It stores the failure of a task that cannot move."""
 
     name = "limits"
-    requires = (AppStep, ResultsStep)
+    requires = (AppStep, ResultsStep, ParkedTasksStep)
 
     def create(self, parent: Execution) -> object:
         return parent.limits
@@ -118,6 +127,15 @@ class TaskControlsStep(StartStopStep[Execution]):
         super().start(parent)
 
 
+class HostLimitsStep(StartStopStep[Execution]):
+    """Makes calls wait for their turn, with ``[host PATTERN]``."""
+
+    name = "host_limits"
+
+    def create(self, parent: Execution) -> object:
+        return parent.host_limits
+
+
 class CoroutinesStep(Step[Execution]):
     """The asyncio loop, which starts on demand. Its coroutines may still send tasks and read results."""
 
@@ -132,7 +150,7 @@ class ChildrenStep(StartStopStep[Execution]):
     """The child processes. The tasks of those that it kills are settled."""
 
     name = "children"
-    requires = (ReplacerStep, CostsStep)
+    requires = (ReplacerStep, CostsStep, HostLimitsStep)
 
     def create(self, parent: Execution) -> object:
         return parent.children
@@ -146,9 +164,11 @@ SERVICE_STEPS = (
     CostsStep,
     HistoryStep,
     ResultsStep,
+    ParkedTasksStep,
     LimitsStep,
     ReplacerStep,
     TaskControlsStep,
+    HostLimitsStep,
     CoroutinesStep,
     ChildrenStep,
 )
