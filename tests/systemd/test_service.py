@@ -116,6 +116,7 @@ def output(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
         container.write("/etc/greenworker/full.ini", INI % "full")
         container.write("/etc/greenworker/broken.ini", "[worker]\nconcurency = 10\n")
         container.write("/etc/greenworker/proj.ini", (REPOSITORY / "conf" / "named-workers.ini").read_text())
+        container.write("/etc/greenworker/proj.ini.d/log.ini", "[log]\nlevel = info\n")  # to see the runs of beat
         container.write("/opt/shop/proj.py", PROJ)
         units = [f"greenworker@{name}.service" for name in ("shop", "broken", "pair", "full", "proj")]
         yield container.boot((HERE / "operate.sh").read_text(), units, BOOT_TIMEOUT)
