@@ -153,6 +153,9 @@ class App(Client):
         """Like ``use_settings``, for a process that is about to become this App's worker."""
         return self.use_settings(settings)
 
+    def before_children(self) -> None:
+        """Prepare for the fork from which all child processes descend."""
+
     def begin_template(self) -> ParentDuties:
         """Return what this process does once for all that it is going to fork. Call after ``begin_worker``."""
         return ParentDuties()

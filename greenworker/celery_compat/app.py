@@ -117,6 +117,9 @@ class CeleryApp(CeleryClient):
         if origin.is_default or origin.where == f"[worker {settings.worker_name}]":
             self.node_alias = f"celery@{socket.gethostname()}"
 
+    def before_children(self) -> None:
+        self._signals.before_children()
+
     def begin_template(self) -> ParentDuties:
         return self._signals.begin_template()
 

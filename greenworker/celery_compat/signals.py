@@ -105,6 +105,11 @@ class WorkerSignals:
         consumer_steps = project_steps(self._celery.steps["consumer"], self._worker.consumer_for_steps)
         sender.consumer_steps += [signals_step(self), *consumer_steps]
 
+    def before_children(self) -> None:
+        """Send worker_before_create_process, unless the project's pool would not. The worker itself forks only once."""
+        if not self._withheld:
+            celery_signals.worker_before_create_process.send(sender=self._worker.pool)
+
     def _init_process(self, **kwargs: Any) -> None:
         """Send worker_process_init before a process's first task. Projects use it to open per-process resources."""
         if os.getpid() != self._worker.pid:

@@ -223,6 +223,7 @@ class Vitals:
             "swallowed": self._swallowed(now),
             "outages": self._outages(now),
             "failing_hosts": self._failing_hosts(now),
+            "host_waits": self._node.scheduler.statistics.host_waits(),
             "has_limit_store": self.has_limit_store,
         }
 

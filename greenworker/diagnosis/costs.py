@@ -19,6 +19,7 @@ ADVICE = {
     "cpu": "It computes for {share}. Only more cores or faster code can help, not more tasks at once.",
     "database": "It spends {share} in the database: {queries}",
     "calls": "It spends {share} in calls{whom}. If it waits for slots and the service has room, run more at once.",
+    "limited": "It spends {share} in calls{whom}, where they wait for {section}. More tasks at once cannot help.",
     "failing": "It spends {share} in calls{whom}, and most of its runs fail or are retried. Look at their errors.",
     "connection": (
         "It spends {share} getting a connection. If it waits for a pool and the server has room, enlarge the pool; if "
@@ -69,8 +70,11 @@ def summarize_costs(reports: Iterable[CostsByName]) -> list[CostSummary]:
     return [read(CostSummary, row) for row in describe_tasks(sum_by_name(reports))]
 
 
-def explain(task: CostSummary, green_tasks: Sequence[CostSummary]) -> str | None:
-    """Return a sentence or two about the largest part of a task's time, or None if no part stands out."""
+def explain(task: CostSummary, green_tasks: Sequence[CostSummary], section: str | None = None) -> str | None:
+    """Return a sentence or two about the largest part of a task's time, or None if no part stands out.
+
+    ``section`` is the ``[host PATTERN]`` that holds its calls back.
+    """
     if all(task.parts[part] is None for part in PARTS):
         return None
     if task.runs < MIN_RUNS or task.seconds < task.runs * MIN_RUN_TIME:
@@ -82,8 +86,12 @@ def explain(task: CostSummary, green_tasks: Sequence[CostSummary]) -> str | None
     if part == REST and task.parts["calls"] is None:
         return None  # the rest may well be calls
     host, host_seconds = next(iter(task.hosts.items()), ("", 0.0))
-    is_failing = part == "calls" and task.failed + task.retried > task.runs / 2
-    return ADVICE["failing" if is_failing else part].format(
+    if part == "calls" and task.failed + task.retried > task.runs / 2:
+        part = "failing"
+    elif part == "calls" and section is not None:
+        part = "limited"
+    return ADVICE[part].format(
+        section=section,
         share=f"{100 * min(1.0, seconds / task.seconds):.0f} % of its time",
         heaviest=max([task, *green_tasks], key=lambda each: each.part("cpu")).name,
         whom=f", mostly to {host}" if host_seconds > seconds / 2 else "",

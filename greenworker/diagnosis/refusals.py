@@ -155,6 +155,10 @@ def check_refusals(found: Deployment) -> Iterator[Finding]:
             fix = f"{WITHIN}:\n{format_sections(sections)}"
         else:
             continue
+        waits = (node.host_waits.get(hosts.names[0]) for node in found.vitals.values())
+        present = next((each.reason for each in waits if each is not None), None)
+        if sections and present:
+            fix += f"\n# Only one section applies to a host, so merge this with {present}."
         yield Finding(WARNING, "refusals", text, fix, "refused_calls", hosts.names[0], sections=sections)
 
 

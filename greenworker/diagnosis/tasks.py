@@ -79,7 +79,7 @@ def summarize_tasks(found: Deployment) -> list[TaskSummary]:
     if not found.lacks_cpu:  # without CPU time, every part of a run takes longer
         green = [task.costs for task in tasks if task.costs and not task.facts.in_children]
         for task in tasks:
-            _add_outlook(task, green)
+            _add_outlook(task, green, _limiting_section(task, found))
     return sorted(tasks, key=lambda task: -task.facts.runs)
 
 
@@ -169,12 +169,22 @@ def _safe_isolation(task: TaskFacts, suits: str) -> str:
     return UNKNOWN if is_being_examined else suits
 
 
-def _add_outlook(task: TaskSummary, green_tasks: Sequence[CostSummary]) -> None:
+def _limiting_section(task: TaskSummary, found: Deployment) -> str | None:
+    """Return the ``[host PATTERN]`` for which the calls to the task's slowest host wait notably."""
+    if task.costs is None or not task.costs.runs:
+        return None
+    host = next(iter(task.costs.hosts), "")
+    notable = NOTABLE_WAIT * task.costs.seconds / task.costs.runs
+    waits = (node.host_waits[host] for node in found.vitals.values() if host in node.host_waits)
+    return next((each.reason for each in waits if each.wait_seconds > notable), None)
+
+
+def _add_outlook(task: TaskSummary, green_tasks: Sequence[CostSummary], section: str | None) -> None:
     """Say what limits the task, and how many runs at once it could use."""
     if task.costs is None:
         return
-    task.limited_by = explain(task.costs, green_tasks)
-    may_gain = task.may_run_green and not task.losses.lock
+    task.limited_by = explain(task.costs, green_tasks, section)
+    may_gain = task.may_run_green and not task.losses.lock and section is None
     if may_gain and _good_runs(task.facts, task.losses, task.costs):
         task.per_core = runs_per_core(task.costs, task.facts.typical_run)
     if task.per_core and task.behavior in (RARELY_BLOCKS, SHORT):  # the report says first that it mostly waits
@@ -198,3 +208,6 @@ def known_to_share(found: Deployment) -> dict[str, str]:
         if needs_setting:
             evidence[name] = listing(task.shares)
     return evidence
+
+
+NOTABLE_WAIT = 0.2  # of a run, for one call under [host PATTERN]

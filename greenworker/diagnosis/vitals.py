@@ -124,6 +124,14 @@ class FailingHost:
 
 
 @record
+class HostWait:
+    """How long a recent call has waited for the section ``reason``."""
+
+    wait_seconds: float = 0.0
+    reason: str = ""
+
+
+@record
 class FailingHosts:
     """The hosts whose last call has failed. Unless ``is_complete``, there are more than ``count``."""
 
@@ -153,6 +161,7 @@ class NodeVitals:
     outages: Mapping[str, Refusals] = field(default_factory=dict)  # by host, like the next
     swallowed: Mapping[str, Refusals] = field(default_factory=dict)
     failing_hosts: FailingHosts = field(default_factory=FailingHosts)
+    host_waits: Mapping[str, HostWait] = field(default_factory=dict)
 
     @property
     def is_starved(self) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from contextlib import suppress
 from encodings.idna import nameprep
 from urllib.parse import unquote
 
@@ -32,8 +31,10 @@ def ascii_name(name: str) -> str:
 
 
 def _ascii_label(label: str) -> str:
-    with suppress(UnicodeError):  # no client can call it
+    try:
         label = "".join(part if _KEPT.fullmatch(part) else nameprep(part) for part in _KEPT.split(label))
+    except UnicodeError:  # no client can call it
+        return label
     return label if label.isascii() else f"xn--{label.encode('punycode').decode()}"
 
 

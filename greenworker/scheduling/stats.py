@@ -202,7 +202,10 @@ class Statistics(Middleware):
         with self.lock:
             self.apply_observations()
             rows = self.policy.services(self._now(), also=waits)
-        return {host: row | waits.get(host, {"waiting": 0, "wait_seconds": None}) for host, row in rows.items()}
+        for host, row in rows.items():
+            automatic = {} if row["limit"] is None else {"reason": row["reason"]}
+            row.update(waits.get(host, {"waiting": 0, "wait_seconds": None}) | automatic)
+        return rows
 
     # --- during a run -----------------------------------------------------------------------------------------------
 

@@ -210,11 +210,12 @@ def _limits(section: str, limits: LimitSettings) -> Iterator[Violation]:
 def _host(section: str, pattern: str, limits: HostSettings) -> Iterator[Violation]:
     names = tuple((section, key) for key in table.HOST.keys)
     name, port = split_host(pattern)
-    if not _HOST_PATTERN.fullmatch(name) or not 0 < int(port or 1) < 65_536:
+    if name.startswith(".") or not _HOST_PATTERN.fullmatch(name) or not 0 < int(port or 1) < 65_536:
         expected = "one host name or pattern, perhaps with a port, such as api.example.org or *.example.org:8443"
         yield Violation(names, f"[{section}] expected {expected}; leave out any scheme and path")
-    if limits.max_running is None and limits.rate_limit is None:
-        yield Violation(names, f"[{section}] limits nothing; expected max_running or rate_limit in this section")
+    for scope, key in ("running_scope", "max_running"), ("rate_scope", "rate_limit"):
+        if getattr(limits, scope) == "cluster" and getattr(limits, key) is None:
+            yield Violation(names, f"[{section}] {scope} has no effect by itself; expected {key} in this section too")
 
 
 def _periodic(name: str, periodic: PeriodicSettings) -> Iterator[Violation]:

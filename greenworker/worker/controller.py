@@ -239,6 +239,7 @@ class WorkController:
             self.blueprint.apply(self)
             tasks = [getattr(task, "celery", task) for task in self.app.tasks.values()]
             self.execution.start_context.survey_modules([task.__module__ for task in tasks])
+            self.app.before_children()
             self.isolation.server.start()
             if self.isolation.modes.has_green_tasks:
                 worker_process_init.send(self.hostname)

@@ -4,11 +4,14 @@ Rules:
 
 * A call waits before it takes or opens a connection, and before the client starts any timeout. An idle connection that
   it had taken first could be closed by its server meanwhile.
-* Nothing else about a call changes, and no hook runs for each chunk of a body.
+* An answer with an error status ends its call. Its service has done the work, and exceptions often keep it unread.
+* Nothing else about a call changes.
 """
 
 from __future__ import annotations
 
+import weakref
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -18,7 +21,9 @@ from greenworker.integrations.calls.http_client import connection_host
 from greenworker.integrations.calls.observer import CallTiming, guarded, host_name
 from greenworker.integrations.calls.smtp import mail_server
 from greenworker.limits.calls.gate import CallGate, Turn
+from greenworker.limits.calls.unread import Progress
 
+FIRST_ERROR = 400  # of the HTTP statuses
 TURN = "_greenworker_turn"  # an attribute of a connection or a response
 SERVER = "_greenworker_limited_server"  # of an SMTP connection, like the next
 HAS_SENT = "_greenworker_has_sent"
@@ -104,19 +109,35 @@ def _getresponse(original: Method, connection: Any, /, *args: Any, **kwargs: Any
     except BaseException:
         _end(turn)
         raise
-    if turn is None or response.length == 0:
+    if turn is None or response.length == 0 or response.status >= FIRST_ERROR:
         _end(turn)
     else:
         _give(response, turn)
-        turn.note_answer()
+        turn.note_answer(_count_reads(response.fp))
     return response
+
+
+def _count_reads(file: Any) -> Progress:
+    """Count at the socket's file, because urllib3 reads chunks past the methods of the response."""
+    raw = getattr(file, "raw", None)
+    if raw is None:  # a mock has answered
+        return lambda: None
+    reads: int | None = None
+    readinto = raw.readinto
+
+    def count_and_read(buffer: Any) -> Any:
+        nonlocal reads
+        reads = (reads or 0) + 1
+        return readinto(buffer)
+
+    raw.readinto = count_and_read
+    return lambda: reads
 
 
 def _get_conn(original: Method, pool: Any, /, *args: Any, **kwargs: Any) -> Any:
     is_forwarded = pool.proxy is not None and (pool.host, pool.port) == (pool.proxy.host, pool.proxy.port)
-    turn = (
-        None if is_forwarded else _wait(host_name(pool.host, pool.port, pool.scheme))
-    )  # only the request has the host
+    # Through a proxy, only the request has the host.
+    turn = None if is_forwarded else _wait(host_name(pool.host, pool.port, pool.scheme))
     try:
         connection = original(pool, *args, **kwargs)
     except BaseException:
@@ -175,12 +196,19 @@ async def _handle_async_request(original: Method, transport: Any, /, request: An
 
 def _follow_stream(response: Any, turn: Turn, name: str, close: Method) -> Any:
     """httpx closes a stream that has been read to its end, also if another transport has put it into a new response."""
-    if response.is_closed:
+    if response.is_closed or response.status_code >= FIRST_ERROR:
         turn.end()
     else:
         setattr(response.stream, name, partial(close, response.stream, turn))
-        turn.note_answer()
+        turn.note_answer(partial(_bytes_read, weakref.ref(response), weakref.ref(response.stream)))
     return response
+
+
+def _bytes_read(response_ref: Callable[[], Any], stream_ref: Callable[[], Any]) -> int | None:
+    response = response_ref()
+    if response is None:  # another transport may have put its stream into a new one, whose progress is unknown
+        return None if stream_ref() is None else 0
+    return int(response.num_bytes_downloaded) if response.is_stream_consumed else None
 
 
 def _close_stream(stream: Any, turn: Turn) -> None:
@@ -224,12 +252,17 @@ async def _session_request(original: Method, /, *args: Any, **kwargs: Any) -> An
     except BaseException:
         _end(turn)
         raise
-    if turn is None or response.connection is None:
+    if turn is None or response.connection is None or response.status >= FIRST_ERROR:
         _end(turn)
     else:
         response.connection.add_callback(turn.end)
-        turn.note_answer()
+        turn.note_answer(partial(_bytes_received, response.content, response.connection.transport))
     return response
+
+
+def _bytes_received(content: Any, transport: Any) -> int | None:
+    """aiohttp receives a body by itself, until its buffer is full."""
+    return int(content.total_bytes) if transport is not None and transport.is_reading() else None
 
 
 def install_aiohttp() -> None:

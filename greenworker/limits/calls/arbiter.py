@@ -5,6 +5,7 @@ Rule: one thread has all the state, so a time limit in a task cannot leave it ha
 
 from __future__ import annotations
 
+import logging
 import posix
 import socket
 import time
@@ -16,14 +17,16 @@ from typing import Any
 
 from greenworker.base.readable import wait_readable
 from greenworker.base.threads import LoopThread
-from greenworker.limits.calls.gate import ANSWERED, ASK, CallGate
-from greenworker.limits.calls.line import UNREAD_AFTER, Call, Line
+from greenworker.limits.calls.gate import ASK, UNREAD, CallGate
+from greenworker.limits.calls.line import Call, Line
 from greenworker.limits.calls.link import ChildLink
 from greenworker.limits.calls.rules import HostLimit, HostRules
+from greenworker.limits.calls.unread import POLL_INTERVAL
 from greenworker.limits.calls.waits import HostWaits
 
+logger = logging.getLogger(__name__)
+
 # All in seconds
-SWEEP_INTERVAL = 1.0
 RESEND_DELAY = 0.05
 STOP_TIMEOUT = 5.0
 
@@ -48,6 +51,7 @@ class Arbiter:
         self._timed: set[Line] = set()  # those with a ``due_at``
         self._calls: dict[ChildLink | None, dict[int, Call]] = {None: {}}  # by caller; None is this process
         self._sweep_at = 0.0
+        self._has_warned = False
         self._reader: socket.socket | None = None  # ``start`` opens these two, after the fork server has started
         self._writer: socket.socket | None = None
 
@@ -123,20 +127,21 @@ class Arbiter:
         if kind == ASK:
             host, run_id, enclosing, counts_as_running = details
             run = (caller, run_id) if run_id else None
-            call = Call(caller, number, host, self._line(host), run, time.monotonic(), counts_as_running)
+            limit = self._rules.find(host)
+            assert limit is not None
+            call = Call(caller, number, host, self._line(limit), run, time.monotonic(), counts_as_running)
             calls[number] = call
-            self.waits.on_arrival(host)
+            self.waits.on_arrival(host, limit.pattern)
             self._enqueue(call, [calls[each] for each in enclosing if each in calls])
         elif number not in calls:
             return
-        elif kind == ANSWERED:
-            calls[number].answered_at = time.monotonic()
+        elif kind == UNREAD:
+            calls[number].is_unread = True
+            self._sweep_at = 0.0
         else:
             self._end(calls.pop(number))
 
-    def _line(self, host: str) -> Line:
-        limit = self._rules.find(host)
-        assert limit is not None
+    def _line(self, limit: HostLimit) -> Line:
         if limit.key not in self._lines:
 
             def call_soon(job: Job) -> None:
@@ -167,8 +172,9 @@ class Arbiter:
 
     def _advance(self, now: float) -> None:
         if now >= self._sweep_at:
-            self._sweep_at = now + SWEEP_INTERVAL
-            self._nest_in_unread(now)
+            self._sweep_at = now + POLL_INTERVAL
+            self.gate.report_unread()
+            self._nest_in_unread()
             self._lines = {
                 key: line for key, line in self._lines.items() if line in self._changed or not line.is_idle(now)
             }
@@ -177,6 +183,8 @@ class Arbiter:
             line = self._changed.pop()
             for call in line.advance(now):
                 self._end_wait(call, now)
+                if line.running.get(call) is False:
+                    self._warn_of_excess(call.host)
                 if isinstance(call.caller, ChildLink):
                     call.caller.unsent.append(call.number)
                 else:
@@ -188,12 +196,21 @@ class Arbiter:
         for link in filter(None, self._calls):
             link.flush()
 
-    def _nest_in_unread(self, now: float) -> None:
+    def _warn_of_excess(self, host: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "A call to %s exceeds max_running of its section [host], because all running calls belong to tasks "
+                "that wait for another call before they read on. Read or close each response first, or raise the limit",
+                host,
+            )
+
+    def _nest_in_unread(self) -> None:
         """See ``line`` for the rule."""
         unread: dict[Hashable, list[Call]] = defaultdict(list)
         for line in self._lines.values():
             for call in line.running:
-                if call.run is not None and now > call.answered_at + UNREAD_AFTER:
+                if call.run is not None and call.is_unread:
                     unread[call.run].append(call)
         for line in self._lines.values() if unread else ():
             for call in line.waiting:

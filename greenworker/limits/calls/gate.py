@@ -3,8 +3,8 @@
 Rules:
 
 * Any thread may call it, and so may a finalizer. It takes no lock, and each step is one operation in C.
-* A time limit may raise between any two steps. Whatever a run then leaves open is closed when that run ends.
-* The calls of a thread that has outlived its run are limited too. Only its own end, or its garbage, ends such a call.
+* A time limit may raise between any two steps. Whatever a run then leaves open is closed after that run's end.
+* The calls of a thread that has outlived its run are limited too. Such a call ends by itself, or if it is left unread.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import itertools
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
@@ -22,10 +23,11 @@ from typing import Any
 
 from greenworker.base.current import CurrentRun, current_run
 from greenworker.limits.calls.rules import HostRules
+from greenworker.limits.calls.unread import OpenResponses, Progress
 
 # The messages to the arbiter. Each is a tuple of its kind, the number of the call, and what the comment lists.
 ASK = 0  # the host, the id of the run, the numbers of the enclosing calls, and whether it counts as running
-ANSWERED = 1  # its response is open
+UNREAD = 1  # its response is open, and the task is not reading it
 END = 2  # it has ended, or has given up waiting
 Send = Callable[[tuple[Any, ...]], object]
 
@@ -48,9 +50,9 @@ class Turn:
     def has_ended(self) -> bool:
         return not self._gate.is_open(self.number)
 
-    def note_answer(self) -> None:
+    def note_answer(self, progress: Progress) -> None:
         """Say that its response has arrived, and that the task has yet to read it."""
-        self._gate.note_answer(self.number)
+        self._gate.note_answer(self.number, progress)
 
     def end(self) -> None:
         """Idempotent."""
@@ -71,6 +73,8 @@ class CallGate:
         self._runs: dict[int, int] = {}  # by the number of each call that waits or runs: the id of its run
         self._numbers: dict[int, set[int]] = {}  # the other way round
         self._wakers: dict[int, Callable[[], object]] = {}  # of those that wait
+        self._answered: set[int] = set()
+        self._responses = OpenResponses()
         self._follows_threads = False
 
     def is_limited(self, host: str) -> bool:
@@ -136,10 +140,19 @@ class CallGate:
         """Return whether a call is waiting or running."""
         return number in self._runs
 
-    def note_answer(self, number: int) -> None:
+    def note_answer(self, number: int, progress: Progress) -> None:
         """See Turn."""
-        if os.getpid() == self._pid:
-            self._send((ANSWERED, number))
+        if self.is_open(number):
+            self._answered.add(number)
+            self._responses.add(number, progress, time.monotonic())
+
+    def report_unread(self) -> None:
+        """Call this regularly, from one thread."""
+        for number in self._responses.take_unread(time.monotonic()):
+            if self._runs.get(number):
+                self._send((UNREAD, number))
+            else:
+                self.end(number)
 
     def end(self, number: int) -> None:
         """See Turn."""
@@ -149,16 +162,22 @@ class CallGate:
         self._send((END, number))
         self._runs.pop(number, None)
         self._wakers.pop(number, None)
+        self._answered.discard(number)
+        self._responses.discard(number)
         numbers = self._numbers.get(run_id, set())
         numbers.discard(number)
         if not numbers:
             self._numbers.pop(run_id, None)
 
     def end_run(self, run: object) -> None:
-        """End the calls that a run has left open. Those of its threads that still wait keep their places in line."""
+        """End the calls that a run has left open. Its threads keep their places in line, and their unanswered calls."""
         for number in tuple(self._numbers.pop(id(run), ())):
-            if number not in self._wakers:
+            if number in self._answered:
                 self.end(number)
+            elif self.is_open(number):
+                self._runs[number] = 0
+                if number not in self._wakers:  # in case that no thread awaits its answer
+                    self._responses.add(number, lambda: 0, time.monotonic())
 
     def open(self) -> None:
         """Let all calls go ahead from now on, because the arbiter is gone."""

@@ -8,8 +8,8 @@ downloading. Two such tasks can each hold what the other waits for, so:
   is not held up, so no more follow until it has ended.
 
 The gate sees that a call is nested if its thread or coroutine has the other one open, or was started meanwhile. A task
-can hide that, by passing a response around. So once a response has been open for UNREAD_AFTER, all waiting calls of its
-run count as nested in it. Until then they count as parallel.
+can hide that, by passing a response around. So once a response has turned out to be ``unread``, all waiting calls
+of its run count as nested in it. Until then they count as parallel.
 """
 
 from __future__ import annotations
@@ -21,8 +21,6 @@ from dataclasses import dataclass, field
 
 from greenworker.limits.calls.permits import SharedPermits
 from greenworker.limits.rate_limits import Rate
-
-UNREAD_AFTER = 10.0  # seconds
 
 
 @dataclass(eq=False, slots=True)
@@ -38,7 +36,7 @@ class Call:
     counts_as_running: bool = True
     enclosing: list[Call] = field(default_factory=list)  # while it waits
     nested_waits: int = 0  # the waiting calls that it encloses
-    answered_at: float = math.inf
+    is_unread: bool = False
 
 
 class Line:

@@ -11,8 +11,10 @@ from contextlib import suppress
 from operator import call
 from typing import Any
 
+from greenworker.base.readable import wait_readable
 from greenworker.limits.calls.gate import CallGate
 from greenworker.limits.calls.rules import HostRules
+from greenworker.limits.calls.unread import POLL_INTERVAL
 
 MAX_PACKET_BYTES = 65_536
 MAX_GRANTS = 1_000  # in one packet
@@ -29,9 +31,13 @@ def child_gate(rules: HostRules, descriptor: int) -> CallGate:
 
     def receive() -> None:
         with suppress(ConnectionError):
-            while packet := connection.recv(MAX_PACKET_BYTES):
-                for number in json.loads(packet):
-                    gate.on_granted(number)
+            while True:
+                if wait_readable([connection], POLL_INTERVAL):
+                    if not (packet := connection.recv(MAX_PACKET_BYTES)):
+                        break
+                    for number in json.loads(packet):
+                        gate.on_granted(number)
+                gate.report_unread()
         gate.open()
 
     gate = CallGate(rules, send, call)

@@ -5,6 +5,7 @@ Rules:
 * A permit passes from one call to the next without the store, but goes back after KEEP_FOR, or when no call waits.
 * Each process that wants more asks every POLL_INTERVAL or so, even one that has just returned a permit. So the busy
   processes get similar shares, and a permit is idle for less than a twentieth of the time.
+* A permit that could not be returned is returned before the next request, so an outage is not followed by its lease.
 """
 
 from __future__ import annotations
@@ -13,11 +14,12 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future
 from functools import partial
 from uuid import uuid4
 
 from greenworker.limits.client import BATCH, LimitClient
-from greenworker.limits.store import PermitClaim
+from greenworker.limits.store import NO_MARK, PermitClaim
 
 # All in seconds
 KEEP_FOR = 1.0
@@ -44,6 +46,7 @@ class SharedPermits:
         self._now = now
         self._on_reply = on_reply
         self._claims: deque[tuple[PermitClaim, float]] = deque()  # each with the time at which it is due back
+        self._unreturned: list[PermitClaim] = []  # only used in the LimitClient thread
         self._ask_at = 0.0
         self._at_once = BATCH  # the most to ask for
         self._was_refused = False
@@ -81,7 +84,11 @@ class SharedPermits:
     def _return_oldest(self) -> None:
         claim, _ = self._claims.popleft()
         self._client.stop_renewing(claim)
-        self._client.release(claim)  # if that fails, its lease expires, and the client has logged the outage
+        self._client.release(claim).add_done_callback(partial(self._on_released, claim))
+
+    def _on_released(self, claim: PermitClaim, result: Future[str | None]) -> None:
+        if result.exception() is not None:  # the client has logged the outage
+            self._unreturned.append(claim)
 
     def _ask(self, wanted: int) -> None:
         """Call the store. Runs in the LimitClient thread."""
@@ -89,6 +96,9 @@ class SharedPermits:
         claims = [PermitClaim(self._name, uuid4().hex, lease, self._count) for _ in range(wanted)]
         granted = None
         try:
+            if self._unreturned:
+                self._client.store.release([(claim, NO_MARK) for claim in self._unreturned])
+                self._unreturned.clear()
             results = self._client.store.acquire(claims)
             granted = [claim for claim, result in zip(claims, results, strict=True) if result.holder == claim.holder]
         finally:

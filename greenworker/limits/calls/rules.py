@@ -21,6 +21,7 @@ class HostLimit(NamedTuple):
     max_running: int
     rate: float | None
     section: HostSettings
+    pattern: str
 
 
 class HostRules:
@@ -28,15 +29,15 @@ class HostRules:
 
     def __init__(self, sections: Mapping[str, HostSettings]) -> None:
         most_literal_first = sorted(sections, key=lambda pattern: -sum(each not in "*?" for each in pattern))
-        self._rules = [(*_normalize(pattern), sections[pattern]) for pattern in most_literal_first]
+        self._rules = [(*_normalize(pattern), pattern, sections[pattern]) for pattern in most_literal_first]
         self.find = functools.lru_cache(CACHED_HOSTS)(self._find)
 
     def _find(self, host: str) -> HostLimit | None:
         name, port = _normalize(host)
-        for pattern, wanted_port, section in self._rules:
+        for pattern, wanted_port, header, section in self._rules:
             if matches(name, pattern) and wanted_port in ("", port):
                 key = (pattern if section.shared else name) + (wanted_port and f":{wanted_port}")
-                limit = HostLimit(key, section.max_running or 0, parse_rate(section.rate_limit), section)
+                limit = HostLimit(key, section.max_running or 0, parse_rate(section.rate_limit), section, header)
                 return limit if limit.max_running or limit.rate else None
         return None
 

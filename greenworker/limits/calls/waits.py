@@ -15,10 +15,15 @@ RECENT = 60.0  # seconds
 
 @dataclass(slots=True)
 class _Waits:
+    pattern: str
     waiting: int = 0
     calls: int = 0
     seconds: float = 0.0
     ended_at: float = 0.0  # monotonic
+
+    def describe(self) -> dict[str, Any]:
+        """``wait_seconds`` is the wait of a recent call."""
+        return {"waiting": self.waiting, "wait_seconds": self.seconds, "reason": f"[host {self.pattern}]"}
 
 
 class HostWaits:
@@ -27,8 +32,8 @@ class HostWaits:
     def __init__(self) -> None:
         self._hosts: dict[str, _Waits] = {}  # the least recently called first
 
-    def on_arrival(self, host: str) -> None:
-        waits = self._hosts[host] = self._hosts.pop(host, _Waits())
+    def on_arrival(self, host: str, pattern: str) -> None:
+        waits = self._hosts[host] = self._hosts.pop(host, _Waits(pattern))
         waits.waiting += 1
         if len(self._hosts) > MAX_HOSTS:
             self._hosts.pop(next((name for name, each in self._hosts.items() if not each.waiting), ""), None)
@@ -41,8 +46,8 @@ class HostWaits:
         waits.ended_at = time.monotonic()
 
     def report(self) -> dict[str, dict[str, Any]]:
-        """Return the calls that are ``waiting`` and the ``wait_seconds`` of a recent one, for the worst hosts."""
+        """Describe the hosts with the worst waits."""
         since = time.monotonic() - RECENT
         recent = [(host, each) for host, each in self._hosts.copy().items() if each.waiting or each.ended_at > since]
         worst = heapq.nlargest(MAX_LISTED, recent, key=lambda pair: (pair[1].waiting, pair[1].seconds))
-        return {host: {"waiting": each.waiting, "wait_seconds": each.seconds} for host, each in worst}
+        return {host: each.describe() for host, each in worst}

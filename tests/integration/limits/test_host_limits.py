@@ -117,6 +117,34 @@ def test_a_call_that_a_global_thread_makes_for_a_streaming_run_goes_ahead_in_the
     assert outcomes(site.scene, site.scene.send("green", "copy", url, url, "executor", count=2)) == [["ok", "ok"]] * 2
 
 
+@FULL
+@places
+@pytest.mark.parametrize("client", ["requests", "httpx"])
+def test_a_run_may_open_more_streams_than_the_limit_before_it_reads(site: Site, place: str, client: str, tag) -> None:
+    assert site.scene.run(place, "open_all_first", client, f"{site.two.url}/{tag}/stream/0.1", 5) == ["ok"] * 5
+
+
+@FULL
+@places
+@pytest.mark.parametrize("client", ["requests", "httpx", "aiohttp"])
+def test_slow_streams_that_are_being_read_stay_within_the_limit(site: Site, place: str, client: str, tag) -> None:
+    assert site.scene.run(place, "in_parallel", client, f"{site.two.url}/{tag}/stream/4", 3) == ["ok"] * 3
+    assert site.two.counts.peaks[tag] == 2
+
+
+@places
+def test_errors_that_a_task_keeps_unread_do_not_count(site: Site, place: str, tag: str) -> None:
+    with CountingServer(capacity=0) as refusing:
+        assert site.scene.run(place, "keep_errors", f"{refusing.url}/{tag}/slow/0", 20) == [429] * 20
+
+
+@places
+def test_the_calls_of_threads_go_on_counting_after_their_run(site: Site, place: str, tag: str) -> None:
+    site.scene.run(place, "leave_calling", f"{site.two.url}/{tag}/slow/1", 4)
+    wait_until(lambda: len(site.two.counts.starts[tag]) == 4 and not site.two.counts.running[tag], 20.0)
+    assert site.two.counts.peaks[tag] == 2
+
+
 @places
 def test_the_end_of_a_run_ends_its_calls(site: Site, place: str, tag: str) -> None:
     url = f"{site.two.url}/{tag}/stream/30"
@@ -168,6 +196,32 @@ def test_two_workers_share_a_limit_and_a_dead_ones_calls_stop_counting(open_scen
             wait_until(lambda: server.counts.running["killed"] == 6, 30.0)
             first.kill()
             assert scene.call("green", "embed", url, 6, queue="b").get(timeout=15) is None
+
+
+@FULL
+def test_calls_go_on_as_soon_as_the_store_is_back(open_scene: OpenScene, tag: str) -> None:
+    scene = open_scene("redis", results="redis", broker={"lease_timeout": "10m"})
+    proxy = scene.proxy()
+    with CountingServer() as server:
+        limit = {f"host {server.host}": {"max_running": 2, "running_scope": "cluster"}}
+        with worker(scene, "-P", "gevent", "-c", "2", broker={"url": scene.through(proxy)}, **limit) as running:
+            scene.send("green", "embed", f"{server.url}/{tag}/slow/1.5", 6)
+            wait_until(lambda: server.counts.running[tag] == 2, 30.0)
+            proxy.refuse()
+            proxy.cut()
+            running.wait_for_line("The limit store is unavailable")
+            wait_until(lambda: not server.counts.running[tag])
+            proxy.refuse(False)
+            wait_until(lambda: len(server.counts.starts[tag]) == 6, 30.0)
+
+
+@FULL
+def test_the_doctor_names_the_section_that_a_task_waits_for(open_scene: OpenScene, tag: str) -> None:
+    scene = open_scene("redis", results="redis")
+    with CountingServer() as server, worker(scene, "-P", "gevent", "-c", "12", **{"host 127.*": {"max_running": 2}}):
+        outcomes(scene, scene.send("green", "get", "requests", f"{server.url}/{tag}/slow/0.5", count=24))
+        report = run(scene.folder, "doctor", "-C", "client.ini").stdout
+    assert "wait for [host 127.*]" in report and "One core could run" not in report
 
 
 @FULL

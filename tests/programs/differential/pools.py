@@ -20,7 +20,7 @@ app.conf.update(json.loads(os.environ.get("SETTINGS", "{}")))
 FOLDER = Path(os.environ["TASK_JOURNAL"]).parent
 SIGNALS = (
     *("celeryd_init", "worker_init", "celeryd_after_setup", "worker_ready", "worker_shutting_down", "worker_shutdown"),
-    *("worker_process_init", "worker_process_shutdown"),
+    *("worker_before_create_process", "worker_process_init", "worker_process_shutdown"),
     *("eventlet_pool_started", "eventlet_pool_preshutdown", "eventlet_pool_postshutdown"),
 )
 resources = {}

@@ -5,6 +5,7 @@ import importlib
 import os
 import signal
 import smtplib
+import threading
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
@@ -79,6 +80,27 @@ def copy(source, target, how="itself"):
         else:
             answers = [EXECUTOR.submit(get, "requests", target).result()]
         return [response.text, *answers]
+
+
+def open_all_first(client, url, count):
+    with ThreadPoolExecutor(count) as threads, httpx.Client(timeout=30) as session:
+        if client == "requests":
+            responses = list(threads.map(partial(requests.get, stream=True, timeout=30), [url] * count))
+            return [each.text for each in responses]
+        calls = [session.build_request("GET", url) for _ in range(count)]
+        return [each.read().decode() for each in list(threads.map(partial(session.send, stream=True), calls))]
+
+
+def keep_errors(url, count):
+    with ThreadPoolExecutor(count) as threads:
+        calls = [threads.submit(urllib.request.urlopen, url, timeout=20) for _ in range(count)]
+    return [each.exception().code for each in calls]
+
+
+def leave_calling(url, count):
+    for _ in range(count):
+        threading.Thread(target=get, args=("requests", url)).start()
+    time.sleep(0.3)
 
 
 def start_executor():

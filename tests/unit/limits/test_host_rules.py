@@ -53,7 +53,8 @@ def test_the_most_literal_pattern_applies(tmp_path, host, expected) -> None:
         ("[host https://api.example.org/v1]\nmax_running = 3", "leave out any scheme and path"),
         ("[host a.example, b.example]\nmax_running = 3", "expected one host name"),
         ("[host a.example:99999]\nmax_running = 3", "perhaps with a port"),
-        ("[host a.example]\nrunning_scope = cluster", "limits nothing"),
+        ("[host a.example]\nrunning_scope = cluster", "running_scope has no effect by itself"),
+        ("[host .a.example]\nmax_running = 1", "expected one host name or pattern"),
         ("[host a.example]\nmax_running = 2 per argument url", "bad value"),
     ],
 )

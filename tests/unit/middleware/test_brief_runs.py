@@ -24,6 +24,7 @@ def run(costs, runtime, *, queries=0, has_switched=False, stopping=None):
         task=SimpleNamespace(runs_on_asyncio=False),
         stopwatch=stopwatch,
         breakdown=None,
+        weight=1,
         received_at=1.0,
         started_at=1.0,
         runtime=runtime,
