@@ -7,19 +7,22 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
+import stat
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from greenworker.base.records import record
+from greenworker.cli.users import find_group
 from greenworker.diagnosis.model import OK, PROBLEM, WARNING, Finding, listing
 from greenworker.errors import GreenworkerError
 from greenworker.settings.environment_file import without_variables
 from greenworker.settings.ini import CONFIG_VARIABLE, SERVICE_DIRECTORY
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask
-from greenworker.settings.urls import is_embedded
+from greenworker.settings.urls import database_path, is_embedded
 
 CHECK = "senders"  # this and the next one are headings of findings
 DOTENV_CHECK = "variables"
@@ -80,11 +83,26 @@ def check_senders(
         yield Finding(WARNING, CHECK, text, "make sure that your web process can send a task")
         return
     yield _check_queue(name, settings, view, nodes) if is_reached else _other_broker(name, settings, view)
+    if view.project_file is not None:
+        yield from _check_group(settings)
     dotenv = Path(settings.worker.directory, DOTENV)
     is_named = os.path.realpath(settings.worker.environment_file or "") == os.path.realpath(dotenv)
     if dotenv.is_file() and not (view.reads_dotenv or is_named):
         fix = f"if the tasks need its variables, run: greenworker service install {name} --environment-file {DOTENV}"
         yield Finding(WARNING, DOTENV_CHECK, f"Neither the service nor the project's import reads {dotenv}", fix)
+
+
+def _check_group(settings: Settings) -> Iterator[Finding]:
+    """The senders in ``file_group`` load the service's settings, and so its environment file."""
+    group, file = settings.broker.file_group, settings.worker.environment_file
+    if not (group and file and is_embedded(settings.broker.url)):
+        return
+    status = Path(file).stat()
+    is_for_group = status.st_mode & stat.S_IRGRP and status.st_gid == find_group(group, "[broker] file_group").gr_gid
+    if not (is_for_group or status.st_mode & stat.S_IROTH):
+        text = f"The senders in the group {group} cannot read {file}, which the service's settings name"
+        quoted = shlex.quote(file)
+        yield Finding(PROBLEM, CHECK, text, f"run: chgrp {shlex.quote(group)} {quoted} && chmod g+r {quoted}")
 
 
 def _probe(settings: Settings, environ: Mapping[str, str], *more: str) -> SenderView:
@@ -126,6 +144,9 @@ def _other_broker(name: str, settings: Settings, view: SenderView) -> Finding:
             "give both the same broker, in the project's settings or with -b. If a variable gives your senders the "
             f"service's broker, put that variable into {variables} too"
         )
+        if is_embedded(view.broker) and is_embedded(settings.broker.url):
+            folder = shlex.quote(str(database_path(view.broker[0]).parent))
+            fix = f"for more queues, add a section [worker NAME] to the service that has {folder}, or else {fix}"
     return Finding(PROBLEM, CHECK, text, fix)
 
 

@@ -23,6 +23,9 @@ echo "list afterwards: $(greenworker service list | grep -c 'shop *not installed
 echo "installed again: $(install) $(state $unit Group) $(state $unit UMask)"
 echo "with a group: $(install --broker-file-group www-data) $(as www-data $venv/bin/python proj.py 2>&1 | tail -n 1)"
 echo "its user, who is no member: $(as alice $venv/bin/python proj.py 2>&1 | tail -n 1) $(reads bob /etc/greenworker/shop.env)"
+as alice sh -c 'umask 077; echo KEY=secret >.env'
+echo "a private .env: $(install --environment-file .env) $(said 'chgrp www-data /srv/shop/.env')"
+install --environment-file /etc/greenworker/shop.env >/dev/null
 
 echo 'LOGIN=CORP\svc' >>/etc/greenworker/shop.env
 systemctl restart $unit && until_ consumes $unit

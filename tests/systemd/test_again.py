@@ -32,6 +32,10 @@ def test_an_ambiguous_variable_stops_an_installation_but_no_service(told: dict[s
     assert told["an ambiguous line later"] == "logged"
 
 
+def test_an_environment_file_that_the_senders_cannot_read_is_named(told: dict[str, str]) -> None:
+    assert told["a private .env"] == "69 said"
+
+
 def test_the_users_group_reads_neither_secrets_nor_tasks(told: dict[str, str]) -> None:
     assert told["first run"] == "0"
     assert told["its secrets are readable"] == "yes no"

@@ -202,7 +202,7 @@ def _require_same_project(plan: ServicePlan, present: ServicePlan) -> None:
         raise UsageError(
             f"the service {plan.name} belongs to the project in {theirs}, and not to {ours}. Choose another name, or "
             f"run this command there. If the project has moved, first change directory in {plan.ini_file}. "
-            "If you deploy through a symlink, name the link there"
+            "If you deploy through a symlink, name the link there, and switch it before you run this command"
         )
 
 

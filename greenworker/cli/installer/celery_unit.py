@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import glob
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -55,7 +56,7 @@ def add_unit(plan: ServicePlan, name: str) -> None:
     if others:
         plan.notes.append(f"Left out these other programs of {unit.name}, which stop with it: {', '.join(others)}.")
     plan.group = plan.group or unit.properties["Group"] or None
-    if files := [path for path, _ in unit.properties["EnvironmentFiles"]]:
+    if files := [path for path, _ in unit.properties["EnvironmentFiles"] if glob.glob(path)]:  # noqa: PTH207
         copied = " and ".join(files)
         plan.notes.append(f"The variables of {copied} are copied. From now on, change them in {plan.environment_file}.")
     _add_unit_lines(plan, unit)

@@ -25,6 +25,10 @@ class OldUnit:
     def __init__(self, name: str) -> None:
         """Raise UsageError if systemd does not know the unit as its files describe it."""
         self.name = f"{Path(name).name.removesuffix('.service')}.service"
+        if self.name.endswith("@.service"):
+            raise UsageError(
+                f"--from: expected one instance of the template {name}, such as {self.name.replace('@', '@shop')}"
+            )
         [path] = _call("/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager", "LoadUnit", self.name)
         [found] = _call(path, "org.freedesktop.DBus.Properties", "GetAll", "")
         self.properties: dict[str, Any] = {key: value["data"] for key, value in found.items()}

@@ -121,7 +121,7 @@ class ServicePlan:
         rows = [row for name, row in ROW_BY_VARIABLE.items() if name in environ]
         self.add_settings({(row.section, row.key): environ[row.variable] for row in rows})
         if names := [*taken, *(row.variable for row in rows)]:
-            self.notes.append(f"The service gets these variables from your shell: {', '.join(names)}.")
+            self.notes.append(f"Took these variables from your shell: {', '.join(names)}.")
 
     def add_flags(self, flags: argparse.Namespace) -> None:
         """Add a worker's flags, including those that are not settings."""
@@ -184,7 +184,7 @@ class ServicePlan:
         named = self.worker.get("environment_file", "the project's environment file")
         if self.variables and named != str(self.environment_file):
             self.notes.append(
-                f"The service lacks these variables, unless {named} sets them: {', '.join(self.variables)}."
+                f"The service reads only {named}, so put these variables there: {', '.join(self.variables)}."
             )
 
 
