@@ -153,6 +153,10 @@ class App(Client):
         """Like ``use_settings``, for a process that is about to become this App's worker."""
         return self.use_settings(settings)
 
+    def saved_revokes(self) -> list[str]:
+        """Return the task ids that another kind of worker has revoked in this one's place."""
+        return []
+
     def before_children(self) -> None:
         """Prepare for the fork from which all child processes descend."""
 

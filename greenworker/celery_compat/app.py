@@ -117,6 +117,14 @@ class CeleryApp(CeleryClient):
         if origin.is_default or origin.where == f"[worker {settings.worker_name}]":
             self.node_alias = f"celery@{socket.gethostname()}"
 
+    def saved_revokes(self) -> list[str]:
+        settings = self.settings
+        if settings.worker.statedb is None:
+            return []
+        from greenworker.celery_compat.statedb import saved_revokes  # few projects have the file
+
+        return saved_revokes(settings.worker.statedb, self.node_alias or self.hostname, settings.cluster.revoke_expires)
+
     def before_children(self) -> None:
         self._signals.before_children()
 

@@ -27,12 +27,13 @@ _FROM_SETTINGS = {
     "prefetch_multiplier": ("worker", "prefetch_multiplier"),
     "queues": ("worker", "queues"),
     "soft_time_limit": ("task", "soft_time_limit"),
+    "statedb": ("worker", "statedb"),
     "task_events": ("events", "tasks"),
     "time_limit": ("task", "time_limit"),
 }
 _UNSET = (
     *("executable", "max_memory_per_child", "max_tasks_per_child", "no_color", "optimization", "pidfile", "pool"),
-    *("pool_cls", "purge", "schedule_filename", "scheduler", "statedb", "umask", "detach", "without_mingle"),
+    *("pool_cls", "purge", "schedule_filename", "scheduler", "umask", "detach", "without_mingle"),
 )
 
 

@@ -18,7 +18,6 @@ _FORKED = "child processes are always forked"
 # Ignored flags that take a value, and why each has no effect.
 _IGNORED_OPTIONS = {
     ("-O", "--optimization"): "a task is only ever handed to a free slot or child process, as with -O fair",
-    ("-S", "--statedb"): "state is always persisted, in [worker] state_directory",
     ("--pool-start-method",): _FORKED,
     ("--executable",): _FORKED,
 }
@@ -41,6 +40,8 @@ def add_celery_flags(parser: argparse.ArgumentParser, *, shown: bool = True) -> 
     group = parser.add_argument_group("Celery worker flags", _DESCRIPTION.format(", ".join(ignored)) if shown else None)
     purge_help = "Delete all queued messages before starting." if shown else argparse.SUPPRESS
     group.add_argument("--purge", "--discard", action="store_true", help=purge_help)
+    statedb_help = "Same as --statedb." if shown else argparse.SUPPRESS
+    group.add_argument("-S", dest="worker.statedb", metavar="FILE", default=argparse.SUPPRESS, help=statedb_help)
     _add_process_flags(group, shown)
     for names in _IGNORED_OPTIONS:
         group.add_argument(*names, action=_Ignored, help=argparse.SUPPRESS)

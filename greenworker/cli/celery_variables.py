@@ -23,7 +23,7 @@ OPTIONS = {
         *_SHARED,
         *("queues", "exclude_queues", "include", "hostname", "pool", "concurrency", "autoscale", "prefetch_multiplier"),
         *("time_limit", "soft_time_limit", "max_tasks_per_child", "max_memory_per_child", "heartbeat_interval"),
-        "schedule_filename",
+        *("schedule_filename", "statedb"),
     ),
     "beat": (*_SHARED, "schedule", "max_interval"),
 }

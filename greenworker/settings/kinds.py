@@ -320,6 +320,7 @@ class Choice(_OneLine):
     """One of a few words, case-insensitive. The parsed value is spelled as in ``choices``."""
 
     choices: tuple[str, ...]
+    aliases: tuple[tuple[str, str], ...] = ()  # other spellings, each with its choice
 
     @property
     def metavar(self) -> str:
@@ -330,8 +331,8 @@ class Choice(_OneLine):
         return f"one of {', '.join(self.choices)}"
 
     def parse(self, text: str) -> str:
-        for choice in self.choices:
-            if text.lower() == choice.lower():
+        for spelling, choice in (*zip(self.choices, self.choices, strict=True), *self.aliases):
+            if text.lower() == spelling.lower():
                 return choice
         raise ValueError(self.expected)
 

@@ -472,7 +472,7 @@ class LogSettings:
     """Logging."""
 
     level: str | None = optional(
-        Choice(LEVELS),
+        Choice(LEVELS, aliases=(("FATAL", "CRITICAL"),)),
         "Minimum level to log. With INFO, the log has the return values of tasks and the lines of libraries, which "
         "may contain secrets. The worker's start and stop are logged even if this is not set.",
         flags=("-l", "--loglevel"),

@@ -13,6 +13,7 @@ from greenworker.base import units
 from greenworker.settings.model import Settings
 
 UNATTENDED_TIMEOUT = units.HOUR
+FINISHING_POOLS = ("eventlet", "threads")
 
 
 class ShutdownTimeouts(NamedTuple):
@@ -28,6 +29,15 @@ def shutdown_timeouts(settings: Settings, *, unlimited: float = math.inf) -> Shu
     if not settings.origin("worker", "shutdown_timeout").is_default:
         return ShutdownTimeouts(timeout, timeout)
     return ShutdownTimeouts(timeout if settings.celery_pool is None else unlimited, unlimited)
+
+
+def quit_interrupts(settings: Settings) -> bool:
+    """Return whether SIGQUIT interrupts running tasks. Some of Celery's pools cannot, so their tasks always finish.
+
+    A supervisor sends it for a second Ctrl-C too, and an operator who sets a timeout accepts interruptions.
+    """
+    has_timeout = not settings.origin("worker", "shutdown_timeout").is_default
+    return settings.celery_pool not in FINISHING_POOLS or has_timeout or bool(settings.worker.processes)
 
 
 def unattended_timeouts(settings: Settings) -> ShutdownTimeouts:

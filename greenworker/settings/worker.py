@@ -222,6 +222,12 @@ class WorkerSettings:
         flags=("--children",),
         default_note="one per core if tasks are green by default; else concurrency, min_concurrency or one per core",
     )
+    statedb: str | None = optional(
+        Text(),
+        "The file in which Celery's worker has saved its revokes. A starting worker adopts them, unless the file is "
+        "older than [cluster] revoke_expires. Its own state is always kept, in state_directory.",
+        flags=("--statedb",),
+    )
     max_tasks_per_child: int | None = optional(
         Integer(0, 1_000_000_000),
         "Replace a child process, or a green slot that keeps its context, after it has run this many tasks.",

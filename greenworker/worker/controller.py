@@ -42,7 +42,7 @@ from greenworker.service.handover import Handover
 from greenworker.service.ipc import REPORT_INTERVAL, Report
 from greenworker.settings import Settings
 from greenworker.settings.baseline import baseline_of, has_one_slot
-from greenworker.settings.shutdown import shutdown_timeouts, unattended_timeouts
+from greenworker.settings.shutdown import quit_interrupts, shutdown_timeouts, unattended_timeouts
 from greenworker.signals import (
     worker_init,
     worker_process_init,
@@ -191,8 +191,10 @@ class WorkController:
         self._hangup = HangupAction.detect()
         # A supervisor translates TERM itself, because it also uses it to retire a worker.
         self.term_is_cold = family is None and term_means_quit()
-        self._guardian_signals = ShutdownSignals(self._hangup, term_is_cold=self.term_is_cold)
-        self._listener_signals = ShutdownSignals(self._hangup, term_is_cold=self.term_is_cold)
+        self._guardian_signals, self._listener_signals = (
+            ShutdownSignals(self._hangup, term_is_cold=self.term_is_cold, quit_is_cold=quit_interrupts(settings))
+            for _ in range(2)
+        )
         self.blueprint: Blueprint[WorkController] = Blueprint(
             "Worker", steps, load_user_steps("worker", (*settings.worker.steps, *app.steps["worker"]))
         )

@@ -160,8 +160,8 @@ class Shutdown:
             unsettled = self._ledger.at(Stage.RUNNING, Stage.FINISHED)  # FINISHED: storing the result
             running = len(unsettled) + len(self._ledger.batches)
             wait = (
-                f", waiting {_describe_wait(self._timeout)} for running tasks ({running}). Press Ctrl-C again or send "
-                "SIGQUIT to interrupt them"
+                f", waiting {_describe_wait(self._timeout)} for running tasks ({running}). Press Ctrl-C again to "
+                "interrupt them"
             )
             acked = self._count_acked() if self._acked_timeout > self._timeout else 0
             if acked:

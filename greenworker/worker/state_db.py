@@ -248,6 +248,7 @@ class StateDB(Step["WorkController"]):
     def start(self, parent: WorkController) -> None:
         self._file.open()
         self.revocations.inherit()
+        self.revocations.merge(parent.app.saved_revokes())
         self.logical_clock.adjust(self._saved_clock.entries.get("value", 0))
         self._save_clock()
         self._ticker = Ticker(parent.timer, SAVE_INTERVAL, self._save_clock)

@@ -109,6 +109,30 @@ def test_signals_limits_logs_and_shutdown_are_those_of_celerys_pool(open_scene: 
 
 
 @FULL
+@pytest.mark.parametrize("command", ["celery", "greenworker"])
+@pytest.mark.parametrize("pool", ["threads", "eventlet"])
+def test_sigquit_lets_the_tasks_of_some_pools_finish(run: Run, command: str, pool: str) -> None:
+    with run.worker(command, "-P", pool, "--without-mingle") as process:
+        export = run.scene.celery.send_task("pools.export")
+        run.wait_for("exporting")
+        process.send_signal(signal.SIGQUIT)
+        wait_until(lambda: " shutdown" in run.log.read_text(), 30.0)
+        (run.scene.folder / "exported").touch()
+        process.wait(30.0)
+    assert export.state == "SUCCESS"
+
+
+@FULL
+def test_the_revokes_in_celerys_statedb_are_adopted(run: Run) -> None:
+    flags = "-P", "threads", "--statedb", "%n.state", "-l", "FATAL", "--without-mingle"
+    with run.worker("celery", *flags):
+        assert run.scene.celery.control.revoke("unwanted", reply=True, limit=1, timeout=20)
+    with run.worker("greenworker", *flags):
+        assert run.outcome("sleep", 0, task_id="unwanted") == "TaskRevokedError"
+        assert run.outcome("sleep", 0) == "slept"
+
+
+@FULL
 def test_several_processes_do_not_get_worker_process_init_either(run: Run) -> None:
     with run.worker("greenworker", "-P", "gevent", "-c", "4", "--processes", "2", "--worker-preload", "yes"):
         assert {run.outcome("engine") for _ in range(6)} == {"open"}

@@ -76,6 +76,7 @@ MAPPED = (
     SettingMapping("worker_max_tasks_per_child", "worker", "max_tasks_per_child", conf.whole),
     SettingMapping("worker_prefetch_multiplier", "worker", "prefetch_multiplier", conf.or_none),
     SettingMapping("worker_send_task_events", "events", "tasks"),
+    SettingMapping("worker_state_db", "worker", "statedb", str),
 )
 
 # Settings that determine a greenworker setting, alone or in combination.
@@ -182,7 +183,6 @@ WITHOUT_EFFECT = {
     "worker_pool_putlocks": "a task is only ever handed to a free slot or child process",
     "worker_pool_restarts": "SIGHUP reloads the worker, with its child processes",
     "worker_pool_start_method": "child processes are always forked; with spawn, [worker] preload defaults to no",
-    "worker_state_db": "revokes are always persisted in [worker] state_directory",
     "worker_timer": "greenworker has a single, precise timer",
     "worker_timer_precision": "greenworker has a single, precise timer",
 }

@@ -49,7 +49,7 @@ class ChildLink:
     """The worker's end, which never blocks. ``theirs`` is for the child, and the caller closes it."""
 
     def __init__(self) -> None:
-        self._socket, self.theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self._socket, self.theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._socket.setblocking(False)
         self.unsent: list[int] = []  # the numbers of the calls that may go ahead
 

@@ -71,13 +71,16 @@ class ShutdownSignals:
     """Maps signals to shutdown modes.
 
     TERM and the first INT request a warm shutdown; QUIT and any later INT request a cold one. HUP requests a warm one
-    if the terminal has closed. With ``term_is_cold``, TERM acts like QUIT. An instance counts INTs, so each listener
-    needs its own.
+    if the terminal has closed. With ``term_is_cold``, TERM acts like QUIT. Without ``quit_is_cold``, both are warm.
+    An instance counts INTs, so each listener needs its own.
     """
 
-    def __init__(self, hangup: HangupAction = HangupAction.RESTARTS, *, term_is_cold: bool = False) -> None:
+    def __init__(
+        self, hangup: HangupAction = HangupAction.RESTARTS, *, term_is_cold: bool = False, quit_is_cold: bool = True
+    ) -> None:
         self._hangup = hangup
-        self._cold_signals = (signal.SIGQUIT, signal.SIGTERM) if term_is_cold else (signal.SIGQUIT,)
+        cold = (signal.SIGQUIT, signal.SIGTERM) if term_is_cold else (signal.SIGQUIT,)
+        self._cold_signals = cold if quit_is_cold else ()
         self._interrupted = False
 
     def mode_for(self, signum: signal.Signals) -> ShutdownMode | None:

@@ -21,7 +21,7 @@ import os
 from celery import Celery
 
 app = Celery("proj", broker=os.environ["PROJECT_BROKER"])
-app.conf.update(worker_concurrency=4, worker_state_db="state", task_default_queue="proj_queue")
+app.conf.update(worker_concurrency=4, worker_pool_restarts=True, task_default_queue="proj_queue")
 """
 TASKS = load_program("celery_project_flags/tasks")
 
@@ -49,7 +49,7 @@ def test_celery_worker_flags_are_applied_or_reported(tmp_path: Path, rabbitmq_ur
     assert "--purge: deleted 1 message(s) from proj_queue" in log
     assert "Tasks are acknowledged when they start" in log
     assert "tasks run at once" not in log
-    assert "These Celery settings have no effect: worker_state_db" in log
+    assert "These Celery settings have no effect: worker_pool_restarts" in log
     assert "only to tasks in child processes" not in log
 
 
@@ -70,7 +70,7 @@ def test_check_config_imports_the_project_and_lists_its_settings(tmp_path: Path)
     assert (done.returncode, done.stderr) == (0, "")
     assert re.search(r"broker_url +\[broker\] url = amqp://u:\*\*\*@h:5672//\n", done.stdout)
     assert re.search(r"worker_concurrency +\[worker\] concurrency: overridden \(command line\)\n", done.stdout)
-    assert re.search(r"worker_state_db +revokes are always persisted", done.stdout)
+    assert re.search(r"worker_pool_restarts +SIGHUP reloads", done.stdout)
     (tmp_path / "proj.py").write_text('from celery import Celery\napp = Celery("p")\napp.conf.task_time_limit = "x"\n')
     done = run(tmp_path, "check-config", "-A", "proj", "--import")
     assert done.returncode == 78 and done.stdout == ""

@@ -77,7 +77,7 @@ def test_ignored_flags_are_reported_as_typed() -> None:
         "-O", "fair", "--max-tasks-per-child=5", "--without-mingle", "-S", "/tmp/x", "-c", "5", "-P", "prefork"
     )
     ignored = ignored_flags(given)
-    assert list(ignored) == ["-O", "--without-mingle", "-S", "-P prefork"]
+    assert list(ignored) == ["-O", "--without-mingle", "-P prefork"]
     assert "as with -O fair" in ignored["-O"]
     assert "tasks run in child processes" in ignored["-P prefork"]
     assert "threads" not in ignored["-P prefork"]

@@ -19,7 +19,7 @@ from greenworker.cli.commands import worker as our_worker
 from greenworker.cli.order import command_first
 from greenworker.settings.command_line import settings_from
 
-WITHOUT_EFFECT = {"statedb", "optimization", "pool_start_method", "without_mingle", "executable"}
+WITHOUT_EFFECT = {"optimization", "pool_start_method", "without_mingle", "executable"}
 
 
 @pytest.mark.parametrize(

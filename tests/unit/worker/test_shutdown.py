@@ -112,7 +112,7 @@ def test_warm_shutdown_logs_task_count_and_how_to_force(caplog: pytest.LogCaptur
     requests = [bench.receive("one"), bench.receive("two"), bench.receive("three")]
     requests[0].stage = requests[1].stage = Stage.RUNNING
     bench.shutdown.request(ShutdownMode.WARM)
-    assert "waiting up to 30 s for running tasks (2). Press Ctrl-C again or send SIGQUIT" in caplog.text
+    assert "waiting up to 30 s for running tasks (2). Press Ctrl-C again to interrupt" in caplog.text
     for request in requests:
         bench.ledger.remove(request)
     bench.wait()

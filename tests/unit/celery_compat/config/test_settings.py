@@ -317,14 +317,14 @@ def test_embedded_result_store_is_rejected_for_celery_project(tmp_path: Path) ->
 
 
 def test_startup_notes_report_implicit_defaults_and_ignored_settings() -> None:
-    app = project(worker_pool="eventlet", worker_state_db="state", worker_lost_wait=10.0)
+    app = project(worker_pool="eventlet", worker_pool_restarts=True, worker_lost_wait=10.0)
     app.task(name="proj.add", shared=False)(work)
     early, idle = startup_notes(merged(app), app)
     assert not merged(app).worker.has_auto_concurrency
     assert not merged(project(worker_concurrency=1000)).worker.has_auto_concurrency
     assert early.startswith("Tasks are acknowledged when they start") and "task_acks_late = True" in early
     assert merged(app).worker.pool == "eventlet"
-    assert idle.startswith("These Celery settings have no effect: worker_state_db (")
+    assert idle.startswith("These Celery settings have no effect: worker_pool_restarts (")
     [vain] = startup_notes(
         merged(project(task_acks_late=True, worker_concurrency=4), environ={"GREENWORKER_TASK_MAX_RETRIES": "5"}),
         project(),
@@ -381,7 +381,7 @@ def test_project_listing_shows_effect_of_each_setting() -> None:
         worker_concurrency=4,
         task_time_limit=30,
         task_routes={"a": "b"},
-        worker_state_db="x.db",
+        worker_timer="x.Timer",
         task_acks_lat=True,
         shop_currency="EUR",
     )
@@ -390,7 +390,7 @@ def test_project_listing_shows_effect_of_each_setting() -> None:
     assert "task_time_limit     [task] time_limit = 30s" in text
     assert "[worker] concurrency: overridden (environment: GREENWORKER_WORKER_CONCURRENCY)" in text
     assert "used by Celery's own code: task_routes" in text
-    assert "worker_state_db  revokes are always persisted" in text
+    assert "worker_timer     greenworker has a single" in text
     assert "unknown to Celery: task_acks_lat; did you mean task_acks_late?" in text
     assert "shop_currency" not in text
 
