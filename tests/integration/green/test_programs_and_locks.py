@@ -16,12 +16,13 @@ pytestmark = pytest.mark.environment("scene")
 
 full = pytest.mark.full
 TABLES = ["django_content_type 1", "django_content_type 2"]
+LIKE_PREFORK = ("--thread-safe", "--worker-process-signals", "-c", "20")
 SETUPS = [
     pytest.param(("--thread-safe", "-c", "auto"), id="green"),
     pytest.param(("-c", "4"), id="default", marks=full),
     pytest.param(("-P", "gevent", "--isolation", "process", "-c", "4"), id="process", marks=full),
-    pytest.param(("-P", "gevent", "--thread-safe", "-c", "20"), id="gevent", marks=full),
-    pytest.param(("-P", "eventlet", "--thread-safe", "-c", "20"), id="eventlet", marks=full),
+    pytest.param(("-P", "gevent", *LIKE_PREFORK), id="gevent", marks=full),
+    pytest.param(("-P", "eventlet", *LIKE_PREFORK), id="eventlet", marks=full),
 ]
 
 

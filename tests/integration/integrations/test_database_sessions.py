@@ -25,6 +25,7 @@ pytestmark = pytest.mark.quick_cases("psycopg")
 __all__ = ["server"]
 
 GREEN, CHILD = (), ("--isolation", "process")
+EVENTLET = ("-P", "eventlet", "--task-enforce-time-limits", "--worker-process-signals")
 
 
 class Project(NamedTuple):
@@ -40,7 +41,7 @@ class Project(NamedTuple):
         pytest.param(("psycopg2", GREEN), id="psycopg2"),
         pytest.param(("psycopg2", CHILD), id="psycopg2-child"),
         pytest.param(("psycopg", CHILD), id="psycopg-child", marks=pytest.mark.full),
-        pytest.param(("psycopg2", ("-P", "eventlet")), id="psycopg2-eventlet", marks=pytest.mark.full),
+        pytest.param(("psycopg2", EVENTLET), id="psycopg2-eventlet", marks=pytest.mark.full),
     ],
 )
 def project(request: pytest.FixtureRequest, open_module_scene: OpenScene, server: Postgres) -> Iterator[Project]:

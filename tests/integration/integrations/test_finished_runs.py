@@ -42,7 +42,9 @@ def scene(open_scene):
     return scene
 
 
-@pytest.mark.parametrize(("kind", "flags"), [("celery", ""), ("app", ""), ("celery", "-P eventlet")])
+@pytest.mark.parametrize(
+    ("kind", "flags"), [("celery", ""), ("app", ""), ("celery", "-P eventlet --task-enforce-time-limits")]
+)
 def test_a_run_is_freed_after_every_outcome(scene, server, kind, flags):
     scene.start("worker", arguments=flags.split(), environ={"KIND": kind, "DATABASE": server.url()}, **BEGIN_GREEN)
     for outcome, options in OUTCOMES.items():
