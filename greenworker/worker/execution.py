@@ -493,6 +493,8 @@ def _prepare_project(worker: WorkController, context: StartContext) -> None:
         track_subprocesses()
     if uses_django():
         registry.install("django_cache")
+    if worker.baseline.is_threaded and not _wants_startup_values(worker.settings):
+        return  # Celery's threads start without the values from startup, such as a decimal context or a language.
     withheld = context.capture([task.__module__ for task in tasks], alone=worker.settings.worker.pool == "solo")
     if withheld:
         logger.warning(
@@ -500,6 +502,12 @@ def _prepare_project(worker: WorkController, context: StartContext) -> None:
             "cannot share a connection or session. Create it in the task, or set isolation = process",
             ", ".join(withheld),
         )
+
+
+def _wants_startup_values(settings: Settings) -> bool:
+    """Return whether the operator has asked for more of a process's state than Celery's pools of threads give."""
+    keeps_context = settings.worker.keep_context and settings.origin("worker", "keep_context").is_set_by_operator
+    return bool(settings.task.begins_green or settings.worker.process_signals or keeps_context)
 
 
 def _task_costs(worker: WorkController) -> TaskCosts:

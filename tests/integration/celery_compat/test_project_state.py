@@ -69,7 +69,8 @@ def test_prefork_meets_same_expectations(redis_url: str, tmp_path: Path) -> None
 @pytest.mark.full
 @pytest.mark.parametrize("pool", ["threads", "solo"])
 def test_threads_and_solo_pools_see_same_state(pool: str, redis_url: str, tmp_path: Path) -> None:
-    worker = Worker(tmp_path, app="project", files=FILES, environ={"BROKER": redis_url}, arguments=["-P", pool])
+    arguments = ["-P", pool, *AS_IN_PREFORK]
+    worker = Worker(tmp_path, app="project", files=FILES, environ={"BROKER": redis_url}, arguments=arguments)
     with worker, open_client(redis_url) as client:
         project = Project(client, tmp_path, worker)
         check_like_prefork(project)

@@ -84,6 +84,13 @@ def test_thread_safe_lets_all_waits_overlap(project: Project, pool: str) -> None
     assert switches == dict.fromkeys(switches, True)
 
 
+@pytest.mark.parametrize("pool", ["gevent", "eventlet", "threads"])
+def test_tasks_do_not_get_the_context_from_startup(project: Project, pool: str) -> None:
+    for kind in CELERY, OURS:
+        with project.worker(kind, pool):
+            assert project.run("project.rounded") == "1.24"
+
+
 @pytest.mark.packages
 @pytest.mark.parametrize("init_gevent", ["", "yes"])
 def test_grpc_and_uvloop_switch_as_in_celery(project: Project, init_gevent: str) -> None:

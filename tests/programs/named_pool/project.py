@@ -1,6 +1,7 @@
 """A Celery project that counts on what its pool leaves alone."""
 
 import contextvars
+import decimal
 import fcntl
 import multiprocessing
 import os
@@ -33,6 +34,7 @@ clients = {"httpx": httpx.Client(timeout=60), "httpx2": httpx2.Client(timeout=60
 scoped = scoped_session(sessionmaker(default_engine))
 local = threading.local()
 tenant = contextvars.ContextVar("tenant", default="nobody")
+decimal.getcontext().rounding = decimal.ROUND_DOWN
 
 
 def switches_in(call):
@@ -105,6 +107,11 @@ def surroundings(self):
     store.value = "ours"
     set_attribute()
     return {"variable": in_thread, "attribute": store.value, "start": multiprocessing.get_start_method()}
+
+
+@app.task
+def rounded():
+    return str(decimal.Decimal("1.239").quantize(decimal.Decimal("0.01")))
 
 
 @app.task(name="project.set_attribute")
