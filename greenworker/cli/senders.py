@@ -22,7 +22,7 @@ from greenworker.settings.environment_file import without_variables
 from greenworker.settings.ini import CONFIG_VARIABLE, SERVICE_DIRECTORY
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask
-from greenworker.settings.urls import database_path, is_embedded
+from greenworker.settings.urls import is_embedded
 
 CHECK = "senders"  # this and the next one are headings of findings
 DOTENV_CHECK = "variables"
@@ -145,8 +145,7 @@ def _other_broker(name: str, settings: Settings, view: SenderView) -> Finding:
             f"service's broker, put that variable into {variables} too"
         )
         if is_embedded(view.broker) and is_embedded(settings.broker.url):
-            folder = shlex.quote(str(database_path(view.broker[0]).parent))
-            fix = f"for more queues, add a section [worker NAME] to the service that has {folder}, or else {fix}"
+            fix = f"let the service share the project's broker: {install} -b {shlex.quote(view.broker[0])}"
     return Finding(PROBLEM, CHECK, text, fix)
 
 

@@ -144,7 +144,10 @@ def _cannot_read(error: OSError | ValueError, named_by: str) -> str:
         PermissionError: "; make it readable by the user who runs greenworker",
         IsADirectoryError: "; specify a file instead",
     }
-    return f"cannot read: {reason}{advice.get(type(error), '')}"
+    name = str(getattr(error, "filename", None) or ".")
+    is_like_service = isinstance(error, FileNotFoundError | IsADirectoryError) and not {".", os.sep} & set(name)
+    hint = ". Nor is there a service of that name: see greenworker service list" if is_like_service else ""
+    return f"cannot read: {reason}{advice.get(type(error), '')}{hint}"
 
 
 @dataclass(slots=True)

@@ -11,12 +11,14 @@ from pathlib import Path
 from greenworker.errors import SettingsError
 from greenworker.settings import urls
 from greenworker.settings.credentials import with_password
+from greenworker.settings.ini import SERVICE_DIRECTORY
 from greenworker.settings.model import Settings
 
 if sys.platform != "win32":
     import pwd
 
 DIRECTORY_NAME = "greenworker"
+SERVICES_STATE = Path("/var/lib/greenworker")  # the unit's StateDirectory=
 BROKER_FILE_NAME = "broker.db"
 RESULTS_FILE_NAME = "results.db"
 NO_DIRECTORY = Path("/dev/null/greenworker")  # cannot be created, so code that needs the directory fails and reports it
@@ -26,13 +28,18 @@ STARTS_FILE = "starts.db"
 def state_directory(settings: Settings, environ: Mapping[str, str] | None = None) -> Path:
     """Return the absolute path of the state directory, which may not exist yet.
 
-    It is ``[worker] state_directory``, else the first entry of systemd's ``STATE_DIRECTORY``, else a directory in the
-    user's data directory. A user without a home gets NO_DIRECTORY: the project may yet name a broker that needs none.
+    It is ``[worker] state_directory``, else the first entry of systemd's ``STATE_DIRECTORY``, else that of the service
+    whose settings these are, else a directory in the user's data directory. A user without a home gets NO_DIRECTORY:
+    the project may yet name a broker that needs none.
     """
     environ = os.environ if environ is None else environ
     given = settings.worker.state_directory or environ.get("STATE_DIRECTORY", "").split(":")[0]
     if given:
         return Path(given).absolute()
+    for file in map(Path, settings.files):
+        of_service = SERVICES_STATE / file.stem
+        if str(file.parent) == os.path.realpath(SERVICE_DIRECTORY) and os.path.isdir(of_service):  # noqa: PTH112
+            return of_service
     data_home = environ.get("XDG_DATA_HOME", "")
     if Path(data_home).is_absolute():  # the XDG specification says to ignore relative ones
         return Path(data_home) / DIRECTORY_NAME

@@ -23,6 +23,8 @@ echo "list afterwards: $(greenworker service list | grep -c 'shop *not installed
 echo "installed again: $(install) $(state $unit Group) $(state $unit UMask)"
 echo "with a group: $(install --broker-file-group www-data) $(as www-data $venv/bin/python proj.py 2>&1 | tail -n 1)"
 echo "its user, who is no member: $(as alice $venv/bin/python proj.py 2>&1 | tail -n 1) $(reads bob /etc/greenworker/shop.env)"
+start_redis
+echo "a failed reload: $(install -b redis://nobody:wrong@127.0.0.1:7391/0) $(grep -c wrong /etc/greenworker/shop.ini)"
 as alice sh -c 'umask 077; echo KEY=secret >.env'
 echo "a private .env: $(install --environment-file .env) $(said 'chgrp www-data /srv/shop/.env')"
 install --environment-file /etc/greenworker/shop.env >/dev/null
@@ -36,3 +38,7 @@ kill -KILL $(ps -o pid= --ppid "$(state $unit MainPID)")
 until_ is_crashing && echo "a crash loop: shown"
 systemctl restart --no-block $unit
 until_ has_failed && echo "a loop of failed starts: shown"
+
+cp -r /projects/own /srv/plain && chown -R bob: /srv/plain && cd /srv/plain
+printf '[worker]\napp = proj\ndirectory = /srv/plain\nuser = bob\n' >/etc/greenworker/plain.ini
+echo "a file written by hand: $(shown greenworker service install plain) $(as bob $venv/bin/python proj.py 2>&1 | tail -n 1)"

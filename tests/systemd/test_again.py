@@ -49,6 +49,14 @@ def test_later_flags_take_effect_and_earlier_ones_stay(told: dict[str, str]) -> 
     assert told["its user, who is no member"] == "5 no"
 
 
+def test_a_failed_reload_leaves_the_earlier_settings(told: dict[str, str]) -> None:
+    assert told["a failed reload"] == "70 0"
+
+
+def test_senders_reach_a_service_whose_file_names_no_state_directory(told: dict[str, str]) -> None:
+    assert told["a file written by hand"] == "0 5"
+
+
 def test_services_are_listed(told: dict[str, str]) -> None:
     assert told["list"] == "shop running /srv/shop proj celery,mail"
     assert told["list afterwards"] == "1"

@@ -14,7 +14,7 @@ from greenworker.base.units import MINUTE, format_duration
 from greenworker.cli.celery_flags import add_celery_flags
 from greenworker.cli.installer import agreement, celery_unit, files, listing, processes, steps, texts
 from greenworker.cli.installer.files import ServiceFile
-from greenworker.cli.installer.plan import STATE_DIRECTORY, ServicePlan, absolute
+from greenworker.cli.installer.plan import ServicePlan, absolute
 from greenworker.cli.output import print_stderr
 from greenworker.cli.values import duration
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, SettingsError, UsageError
@@ -22,6 +22,7 @@ from greenworker.settings.command_line import add_arguments, config_files, flag_
 from greenworker.settings.environment_file import read_variables
 from greenworker.settings.ini import read_file, read_files
 from greenworker.settings.sources import from_overrides
+from greenworker.settings.state import SERVICES_STATE
 
 SUMMARY = "Install a project's worker as a systemd service, list such services, or uninstall one."
 DESCRIPTION = """\
@@ -106,8 +107,9 @@ def run(namespace: argparse.Namespace) -> int:
             print(f"==> {file.path} <==\n{file.shown or file.text}")
         return EXIT_OK
     changed = [file for file in to_write if files.present_text(file.path) != file.text]
-    summary = steps.write_and_check(plan, changed, namespace.wait)
-    code = steps.apply(plan, changed, namespace.wait)
+    undo = steps.undo_for(plan, changed)
+    summary = steps.write_and_check(plan, changed, undo, namespace.wait)
+    code = steps.apply(plan, changed, undo, namespace.wait)
     if code == EXIT_OK:
         sys.stdout.flush()
         code = agreement.prove(plan, namespace.wait)
@@ -147,7 +149,10 @@ def _plan(namespace: argparse.Namespace) -> ServicePlan:
 def _refuse_ambiguous_variables(plan: ServicePlan) -> None:
     """Raise SettingsError if the service might read a variable differently than the project does."""
     path = Path(plan.worker.get("environment_file", plan.environment_file))
-    problems = [f"{path}:{line}: {text}" for line, text in read_variables(read_file(path)).ambiguous]
+    source = read_file(path)
+    found = read_variables(source)
+    unreadable = [] if source.text is None else found.problems  # a missing file may be yet to be written
+    problems = [f"{path}:{line}: {text}" for line, text in sorted([*unreadable, *found.ambiguous])]
     if problems and path != plan.environment_file:
         advice = f"If the project loads {path} itself, pass --environment-file {plan.environment_file} instead."
         problems[0] = f"The service is unchanged. {advice}\n{problems[0]}"
@@ -168,9 +173,18 @@ def _add_present_files(plan: ServicePlan) -> None:
     if not is_edited:
         if not _has_symlink(present.worker["directory"]):  # the same place, but a deploy may switch this path
             present.worker["directory"] = absolute(Path())
+        broker = present.sections.get("broker", {}).get("url")
+        if plan.sections.get("broker", {}).get("url", broker) != broker:
+            plan.notes.append(
+                "Tasks that wait on the service's earlier broker stay there. Restart your web server afterwards, and "
+                "check --result-backend, whose default depends on the broker."
+            )
         present.add_sections(plan.sections)
-    elif any(plan.sections.values()):
-        plan.notes.append(f"Kept {plan.ini_file}, because it has been edited. Your flags do not change it.")
+    elif keys := [f"[{header}] {key}" for header, values in plan.sections.items() for key in values]:
+        plan.notes.append(
+            f"Kept {plan.ini_file}, because it has been edited. Your flags do not change it, so set these there, and "
+            f"run this command again without them: {', '.join(keys)}."
+        )
     if is_edited and plan.previous_user is None:
         plan.notes.append(
             "Tasks get access to their user's files and to /tmp, unlike in a unit that was installed by hand. To "
@@ -238,7 +252,7 @@ def _print_next_steps(plan: ServicePlan, summary: str, old_unit: str | None) -> 
         restart = f" && sudo systemctl restart {plan.unit_name}" if plan.restart_after_old_unit else ""
         commands["Stop Celery's worker"] = f"sudo systemctl disable --now {shlex.quote(Path(old_unit).name)}{restart}"
     print("", *(f"  {purpose + ':':<28}{command}" for purpose, command in commands.items()), sep="\n")
-    if re.search(rf"broker +sqlite:/+{STATE_DIRECTORY}", summary) and not plan.file_group:
+    if re.search(rf"broker +sqlite:/+{SERVICES_STATE}", summary) and not plan.file_group:
         print(
             f"\nOnly {plan.account.pw_name} can send tasks to this service's embedded broker. If your web server runs "
             "as another user,\nrun this command again with its group, as in --broker-file-group www-data."

@@ -16,6 +16,7 @@ from greenworker.cli.installer.plan import ServicePlan, absolute
 from greenworker.cli.installer.processes import require_root, require_systemd, run_as_service
 from greenworker.cli.installer.texts import program
 from greenworker.cli.order import command_first
+from greenworker.cli.users import find_account, find_group
 from greenworker.errors import UsageError
 from greenworker.settings import named_workers
 from greenworker.settings.command_line import add_arguments, config_files, flag_values
@@ -55,7 +56,9 @@ def add_unit(plan: ServicePlan, name: str) -> None:
     add_commands(plan, unit.name, commands)
     if others:
         plan.notes.append(f"Left out these other programs of {unit.name}, which stop with it: {', '.join(others)}.")
-    plan.group = plan.group or unit.properties["Group"] or None
+    group = unit.properties["Group"]
+    if group and find_group(group, "Group=").gr_gid != find_account(unit.user, "User=").pw_gid:
+        plan.group = plan.group or group
     if files := [path for path, _ in unit.properties["EnvironmentFiles"] if glob.glob(path)]:  # noqa: PTH207
         copied = " and ".join(files)
         plan.notes.append(f"The variables of {copied} are copied. From now on, change them in {plan.environment_file}.")

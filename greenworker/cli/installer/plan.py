@@ -21,9 +21,9 @@ from greenworker.errors import SettingsError, UsageError
 from greenworker.settings.command_line import flag_values
 from greenworker.settings.ini import SERVICE_DIRECTORY, SourceFile, read_ini
 from greenworker.settings.load import load_settings
+from greenworker.settings.state import SERVICES_STATE
 from greenworker.settings.table import ROW_BY_NAME, ROW_BY_VARIABLE
 
-STATE_DIRECTORY = Path("/var/lib/greenworker")  # the unit's StateDirectory=
 # The caller's variables that choose which project is loaded, and how. sudo removes them, unless it is told otherwise.
 PROJECT_VARIABLES = re.compile(r"DJANGO_SETTINGS_MODULE|DJANGO_CONFIGURATION|PYTHONPATH|LD_LIBRARY_PATH|CELERY_\w+")
 
@@ -166,7 +166,7 @@ class ServicePlan:
     def add_defaults(self, base_sections: Collection[str], base_keys: Collection[str]) -> None:
         """Add what every new INI file has, unless ``base_config`` has it."""
         defaults = {
-            ("worker", "state_directory"): str(STATE_DIRECTORY / self.name),
+            ("worker", "state_directory"): str(SERVICES_STATE / self.name),
             ("worker", "environment_file"): str(self.environment_file),
             ("log", "format"): "text",
         }

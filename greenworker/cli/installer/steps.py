@@ -3,27 +3,33 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from greenworker.cli.installer import files, processes, texts
 from greenworker.cli.installer.files import ServiceFile
-from greenworker.cli.installer.plan import STATE_DIRECTORY, ServicePlan
+from greenworker.cli.installer.plan import ServicePlan
 from greenworker.cli.output import print_stderr
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, EXIT_UNAVAILABLE, GreenworkerError
+from greenworker.settings.state import SERVICES_STATE
 
 
-def write_and_check(plan: ServicePlan, changed: Sequence[ServiceFile], timeout: float) -> str:
+def undo_for(plan: ServicePlan, changed: Sequence[ServiceFile]) -> Callable[[], None]:
+    """Return a function that puts the files back as they are now."""
+    return partial(_undo, plan, changed, {file.path: files.present_text(file.path) for file in changed})
+
+
+def write_and_check(plan: ServicePlan, changed: Sequence[ServiceFile], undo: Callable[[], None], timeout: float) -> str:
     """Write the files, and return what check-config says. If that fails, undo it and raise GreenworkerError."""
-    previous = {file.path: files.present_text(file.path) for file in changed}
     for file in changed:
         files.write(file, plan)
     files.let_service_read_settings(plan)
     try:
         summary = _check(plan, timeout)
     except GreenworkerError:
-        _undo(plan, changed, previous)
+        undo()
         raise
     for file in changed:
         print(f"Wrote {file.path}", flush=True)
@@ -67,7 +73,7 @@ def _undo(plan: ServicePlan, changed: Sequence[ServiceFile], previous: dict[Path
         files.let_service_read_settings(replace(plan, sections={**plan.previous.sections, "worker": {"user": user}}))
 
 
-def apply(plan: ServicePlan, changed: Sequence[ServiceFile], timeout: float) -> int:
+def apply(plan: ServicePlan, changed: Sequence[ServiceFile], undo: Callable[[], None], timeout: float) -> int:
     """Have the service run with its files as they are now, and enable it unless it fails. Return the exit code."""
     unit = plan.unit_name
     processes.systemctl("daemon-reload")
@@ -76,19 +82,20 @@ def apply(plan: ServicePlan, changed: Sequence[ServiceFile], timeout: float) -> 
     is_running = state.is_consuming or state.is_reloading  # systemd runs one reload after the other
     if is_running and not (has_new_unit or plan.needs_restart):
         processes.systemctl("enable", unit)
-        return _reload(unit, timeout)
+        return _reload(unit, undo, timeout)
     if is_running:
         print(f"A reload cannot apply this, so {unit} restarts, and takes no new tasks until the running ones finish.")
     return _start(plan, timeout)
 
 
-def _reload(unit: str, timeout: float) -> int:
+def _reload(unit: str, undo: Callable[[], None], timeout: float) -> int:
     print(f"{unit} is running already, and is reloading.", flush=True)
     try:
         processes.systemctl("reload", unit, timeout=timeout)
     except GreenworkerError as exc:
         print(f"\n{processes.journal(processes.unit_state(unit).invocation)}\n", flush=True)
-        print_stderr(f"{exc}\nThe log above has the reason. The service still runs, with its earlier settings.")
+        undo()  # senders read those files too, and so does the next start
+        print_stderr(f"{exc}\nThe log above has the reason. The service still runs, and its earlier settings are back.")
         return EXIT_SOFTWARE
     print(f"{unit} is running with the present settings, and starts at boot.")
     return EXIT_OK
@@ -130,7 +137,7 @@ def uninstall(plan: ServicePlan, timeout: float) -> int:
     with contextlib.suppress(OSError):  # it has other settings, and is listed below
         directory.rmdir()
     processes.systemctl("daemon-reload")
-    kept = (plan.ini_file, plan.environment_file, STATE_DIRECTORY / plan.name, directory)
+    kept = (plan.ini_file, plan.environment_file, SERVICES_STATE / plan.name, directory)
     print(f"{unit} is stopped and uninstalled. These are kept:")
     print(*(f"  {path}" for path in kept if path.exists()), sep="\n")
     return EXIT_OK

@@ -11,11 +11,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import greenworker
-from greenworker.cli.installer.plan import STATE_DIRECTORY, ServicePlan, absolute
+from greenworker.cli.installer.plan import ServicePlan, absolute
 from greenworker.cli.users import find_group
 from greenworker.errors import GreenworkerError
 from greenworker.settings.environment_file import format_variable
 from greenworker.settings.secrets import MASK, has_password, mask
+from greenworker.settings.state import SERVICES_STATE
 from greenworker.settings.table import find_row
 
 TEMPLATE = "greenworker@.service"
@@ -98,7 +99,7 @@ def _identity_lines(plan: ServicePlan) -> Iterator[str]:
     yield f"SupplementaryGroups={_group_name(account.pw_gid)}"  # which reads the settings, whatever Group= becomes
     if account.pw_uid == 0:  # without these, root could not use the files of other users
         yield "CapabilityBoundingSet=CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER"
-    if Path(account.pw_dir) == STATE_DIRECTORY:  # the unit's own account, for which the template's HOME is meant
+    if Path(account.pw_dir) == SERVICES_STATE:  # the unit's own account, for which the template's HOME is meant
         return
     try:
         home = Path(account.pw_dir).stat()

@@ -19,12 +19,6 @@ CREDENTIAL_HEADER = re.compile(
 )
 
 
-class Accounts:
-    """Set before the hooks are installed. Only the limits of ``concurrency = auto`` tell accounts apart."""
-
-    are_needed = True
-
-
 def account_of(headers: Iterable[tuple[object, object]], earlier: int = 0) -> int:
     """Return a 64-bit hash of the credentials in ``headers``, in whatever order, or 0 if there are none.
 
