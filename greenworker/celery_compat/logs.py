@@ -13,6 +13,7 @@ from celery.app.log import TaskFormatter
 from celery.utils.log import ColorFormatter
 
 from greenworker.green.backends import get_backend
+from greenworker.service.log_routes import has_handlers, is_handled_below_root, stop_sparing_handled
 from greenworker.service.logs import (
     ROUTINE_FORMATTERS,
     LogHandler,
@@ -48,6 +49,7 @@ def set_up_project_logging(celery: Any, settings: Settings, *, has_pool: bool = 
     handler = logging.lastResort
     if not isinstance(handler, LogHandler):  # the worker is embedded in a program that configures logging itself
         return
+    stop_sparing_handled()
     root = logging.getLogger()
     root.removeHandler(handler)  # it would duplicate the project's handlers, and as lastResort it still prints the rest
     level = logging.getLevelNamesMapping()[settings.log.root_level]
@@ -59,7 +61,7 @@ def set_up_project_logging(celery: Any, settings: Settings, *, has_pool: bool = 
                 raise response
             if isinstance(response, Exception):
                 root.error("A receiver of setup_logging has failed; going on, as Celery does", exc_info=response)
-        if not _has_handlers(root):
+        if not has_handlers(root):
             handler.addFilter(UnhandledRecords())
             root.addHandler(handler)
     else:
@@ -87,7 +89,7 @@ class UnhandledRecords(logging.Filter):
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
-        return not _is_handled_below_root(record.name) and _celery_logger_for(record) is None
+        return not is_handled_below_root(record.name) and _celery_logger_for(record) is None
 
 
 def _route_error(record: logging.LogRecord) -> bool:
@@ -96,23 +98,14 @@ def _route_error(record: logging.LogRecord) -> bool:
     if logger is None:
         return True
     logger.handle(record)  # it propagates from there, as in Celery
-    return _is_handled_below_root(record.name)
+    return is_handled_below_root(record.name)
 
 
 def _celery_logger_for(record: logging.LogRecord) -> logging.Logger | None:
     name = CELERY_LOGGERS.get(record.name)
-    if name is None or record.levelno < logging.ERROR or not _is_handled_below_root(name):
+    if name is None or record.levelno < logging.ERROR or not is_handled_below_root(name):
         return None
     return logging.getLogger(name)
-
-
-def _is_handled_below_root(name: str) -> bool:
-    logger: logging.Logger | None = logging.getLogger(name)
-    while logger is not None and logger is not logging.root:
-        if _has_handlers(logger):
-            return True
-        logger = logger.parent
-    return False
 
 
 def _set_up_root(celery: Any, settings: Settings, handler: LogHandler) -> None:
@@ -121,7 +114,7 @@ def _set_up_root(celery: Any, settings: Settings, handler: LogHandler) -> None:
         root.handlers.clear()
         for name in HIJACKED:
             logging.getLogger(name).handlers.clear()
-    if not _has_handlers(root):
+    if not has_handlers(root):
         _apply_format(celery, settings, handler, ColorFormatter, "worker_log")
         root.addHandler(handler)
     root.setLevel(settings.log.root_level)
@@ -129,16 +122,12 @@ def _set_up_root(celery: Any, settings: Settings, handler: LogHandler) -> None:
 
 def _set_up_tasks(celery: Any, settings: Settings, handler: LogHandler) -> logging.Logger:
     tasks = logging.getLogger(TASK_LOGGER)
-    if not _has_handlers(tasks):
+    if not has_handlers(tasks):
         _apply_format(celery, settings, handler, TaskFormatter, "worker_task_log")
         tasks.addHandler(handler)
     tasks.setLevel(settings.log.root_level)
     tasks.propagate = False
     return tasks
-
-
-def _has_handlers(logger: logging.Logger) -> bool:
-    return any(not isinstance(handler, logging.NullHandler) for handler in logger.handlers)
 
 
 class DefaultFormatter(ColorFormatter):  # type: ignore[misc]

@@ -60,6 +60,7 @@ from greenworker.isolation.modes import Modes
 from greenworker.isolation.saved_bars import check_saved_bars
 from greenworker.service.handover import CRASHED_VARIABLE, HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, TEMPLATE_VARIABLES, WorkerIdentity
+from greenworker.service.log_routes import spare_handled, stop_sparing_handled
 from greenworker.service.logs import name_log_lines, use_native_handler_locks
 from greenworker.settings import Settings
 from greenworker.settings.baseline import has_native_pool
@@ -238,6 +239,7 @@ def _import_project(namespace: argparse.Namespace, node_name: NodeName, invocati
     settings = node_name.settings
     backend = get_backend(settings.worker.pool)
     set_up_logging(settings.log, backend, node_name.name)
+    spare_handled()
     try:
         app = _load(settings, namespace.extra)
     except AppError as exc:
@@ -275,6 +277,7 @@ def _begin_worker(
         if fork := preload.serve_import(app):
             raise Forked(project._replace(is_fork=True), fork.environ)
     project = project._replace(begun=app.begin_worker(node_name.settings))
+    stop_sparing_handled()
     log_own_info(app)
     modes = Modes(app)
     if pool := _better_pool(app.settings, modes, had_wrong_pool=had_wrong_pool):

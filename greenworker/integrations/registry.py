@@ -21,7 +21,6 @@ from greenworker.catalog.rows import Kind, Row
 from greenworker.green import unpatching
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, call_when_imported, patch_when_imported
-from greenworker.integrations.calls.accounts import Accounts
 
 if TYPE_CHECKING:
     from greenworker.integrations.drivers.threads import DriverThreads
@@ -61,10 +60,9 @@ class Registry:
         for row in self._rows(Kind.REUSE):
             call_when_imported(row.module, partial(self.install, row.name, get_backend(pool)))
 
-    def observe_calls(self, *, by_account: bool = True) -> None:
+    def observe_calls(self) -> None:
         """Install the hooks of each client once it is imported. Idempotent."""
         if not self.is_observing:
-            Accounts.are_needed = by_account
             self.is_observing = True
             self._install_when_imported(Kind.OBSERVER)
 

@@ -388,7 +388,10 @@ class WorkerSettings:
     state_directory: str | None = optional(
         Text("DIR", "an absolute directory path", rf"(?!.*\s[#;]){_ABSOLUTE_PATH}"),
         "Directory for the embedded broker and other persistent state.",
-        default_note="$STATE_DIRECTORY (systemd), else $XDG_DATA_HOME/greenworker, else ~/.local/share/greenworker",
+        default_note=(
+            "$STATE_DIRECTORY (systemd), else a service's own with its INI file, else $XDG_DATA_HOME/greenworker, "
+            "else ~/.local/share/greenworker"
+        ),
     )
     max_body_bytes: int = setting(
         128 * units.MIB,

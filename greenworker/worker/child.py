@@ -204,7 +204,7 @@ class ChildWorker:
         if uses_django():
             registry.install("django_cache")
         if settings.observe_calls:
-            registry.observe_calls(by_account=settings.has_auto_concurrency)
+            registry.observe_calls()
         if settings.time_breakdown:
             registry.time_queries()
         if calls is None:

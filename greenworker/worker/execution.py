@@ -199,7 +199,7 @@ class Execution:
         """Install the hooks, also if only children run tasks: they tell which parts of a run's time are known."""
         settings = self._worker.settings.worker
         if settings.observe_calls:
-            registry.observe_calls(by_account=settings.has_auto_concurrency)
+            registry.observe_calls()
         if settings.time_breakdown:
             registry.time_queries()
 

@@ -80,7 +80,7 @@ def test_the_installed_packages_have_the_names():
 def test_a_live_worker_has_the_patches_of_the_catalog_and_no_others(pool, tmp_path, redis_url):
     files = {"proj.py": load_program("catalog/project"), "census.py": load_program("catalog/census")}
     ini = {"task proj.in_worker": {"isolation": "green"}, "task proj.in_child": {"isolation": "process"}}
-    ini["worker"] = {"reuse_connections": "yes"}
+    ini |= {"worker": {"reuse_connections": "yes"}, "host *": {"max_running": 100}}
     environ = {"BROKER": redis_url, "BACKEND": redis_url}
     arguments = [] if pool == "gevent" else ["-P", pool]
     with (

@@ -98,7 +98,7 @@ def test_signals_limits_logs_and_shutdown_are_those_of_celerys_pool(open_scene: 
     flags = ["-P", pool, "-c", "2"]
     theirs, ours = (Run(open_scene("redis", results="redis")) for _ in range(2))
     expected = observe(theirs, "celery", [*flags, "--without-mingle"])
-    assert len(expected["log"]) == 3
+    assert len(expected["log"]) == 4
     assert observe(ours, "greenworker", flags) == expected
     log = ours.log.read_text()
     assert "waiting as long as it takes" in log

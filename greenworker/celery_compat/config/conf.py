@@ -73,6 +73,11 @@ def plain(value: Any, kind: ValueKind[Any]) -> Any:
     return kind.parse(str(value).strip())
 
 
+def path(value: Any, kind: ValueKind[Any]) -> Any:
+    """Read a file's name, which may be a ``Path``."""
+    return plain(str(value), kind) if value else None
+
+
 def or_none(value: Any, kind: ValueKind[Any]) -> Any:
     """Like ``plain``, for settings where Celery treats 0 as unset."""
     return plain(value, kind) if value and value != "0" else None

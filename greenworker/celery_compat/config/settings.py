@@ -76,7 +76,7 @@ MAPPED = (
     SettingMapping("worker_max_tasks_per_child", "worker", "max_tasks_per_child", conf.whole),
     SettingMapping("worker_prefetch_multiplier", "worker", "prefetch_multiplier", conf.or_none),
     SettingMapping("worker_send_task_events", "events", "tasks"),
-    SettingMapping("worker_state_db", "worker", "statedb", str),
+    SettingMapping("worker_state_db", "worker", "statedb", conf.path),
 )
 
 # Settings that determine a greenworker setting, alone or in combination.

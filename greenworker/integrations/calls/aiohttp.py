@@ -8,7 +8,7 @@ from typing import Any
 from urllib.parse import urlsplit
 from weakref import WeakValueDictionary
 
-from greenworker.integrations.calls.accounts import Accounts, account_of
+from greenworker.integrations.calls.accounts import account_of
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.observer import (
     OpenCall,
@@ -45,7 +45,7 @@ async def _session_request(original: Method, /, *args: Any, **kwargs: Any) -> An
 
     def begin() -> OpenCall | None:
         call = begin_call(session_host, *args, **kwargs)
-        if call is not None and Accounts.are_needed:
+        if call is not None:
             call.account = _session_account(*args, **kwargs) or 0
         return call
 

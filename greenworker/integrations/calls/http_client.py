@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from greenworker.base.observations import Connecting, current_report
-from greenworker.integrations.calls.accounts import Accounts, account_of
+from greenworker.integrations.calls.accounts import account_of
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.observer import (
     OPEN_CALL,
@@ -164,7 +164,7 @@ def install() -> None:
     install_hooks(
         "http.client",
         MethodHook("HTTPConnection", "putrequest", _putrequest, ("method", "url")),
-        *([MethodHook("HTTPConnection", "putheader", _putheader)] if Accounts.are_needed else []),
+        MethodHook("HTTPConnection", "putheader", _putheader),
         MethodHook("HTTPConnection", "send", _send),
         MethodHook("HTTPConnection", "getresponse", _getresponse),
         MethodHook("HTTPResponse", "_close_conn", _close_conn),

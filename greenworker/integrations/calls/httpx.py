@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from greenworker.integrations.calls.accounts import Accounts, account_of
+from greenworker.integrations.calls.accounts import account_of
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.observer import (
     OpenCall,
@@ -35,7 +35,7 @@ def _url_host(holder: Any) -> str:
 
 @guarded
 def _begin_request(request: Any) -> OpenCall | None:
-    account = account_of(request.headers.raw) if Accounts.are_needed else 0
+    account = account_of(request.headers.raw)
     call = begin_call(_url_host, request)
     if call is not None:
         call.account = account

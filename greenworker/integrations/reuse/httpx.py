@@ -124,9 +124,9 @@ class SharingTransport:
         return self._pool
 
     def handle_request(self, request: Any) -> Any:
-        return host_limits.handle_request(SharingTransport._send, self, request)  # before it takes a connection
+        return host_limits.handle_request(SharingTransport.send_admitted, self, request)  # before it takes a connection
 
-    def _send(self, request: Any) -> Any:
+    def send_admitted(self, request: Any) -> Any:
         if self._has_own_pool() or is_connection_login(request.headers.get("Authorization", "")):
             return self.httpx.HTTPTransport.handle_request(self, request)  # which asks for the pool
         if not may_share():

@@ -15,7 +15,7 @@ from tests.support.celery_compat.project_state import Project, open_client
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres
-from tests.support.worker import Worker
+from tests.support.worker import AS_IN_PREFORK, Worker
 
 pytestmark = pytest.mark.environment("flags")
 
@@ -92,7 +92,7 @@ def open_project(services: dict[str, str], tmp_path_factory: pytest.TempPathFact
 
 @pytest.fixture(scope="module")
 def green(open_project: OpenProject, redis_module_url: str) -> Iterator[Project]:
-    with open_project(redis_module_url, "-P gevent -c 20") as project:
+    with open_project(redis_module_url, " ".join(["-P gevent -c 20", *AS_IN_PREFORK])) as project:
         yield project
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from greenworker import App
-from greenworker.app.project import Project
+from greenworker.app.project import Checkout, Project
 from greenworker.app.remote.broadcast import Broadcast, send_command
 from greenworker.app.send import stale_locks
 from greenworker.app.send.unique import add_lock, publish_locked
@@ -163,7 +163,7 @@ def test_lock_without_project_applies_to_all_projects(scene: LimitScene, monkeyp
     """Earlier versions took such locks on the broker that the projects of a machine share."""
     once = scene.app.tasks["limits.once"]
     first = once.delay("a")
-    monkeypatch.setattr(App, "project", Project(__file__, scene.app.tasks))
+    monkeypatch.setattr(App, "project", Project(Checkout.of(__file__), scene.app.tasks))
     assert once.delay("a").id == first.id
     purged_by_others(scene, 1)
     again = once.delay("a")

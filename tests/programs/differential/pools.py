@@ -4,6 +4,7 @@ import json
 import logging
 import os
 import signal
+import sys
 import threading
 import time
 from pathlib import Path
@@ -17,6 +18,10 @@ from tests.support.journal import note
 
 app = celery.Celery("pools", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 app.conf.update(json.loads(os.environ.get("SETTINGS", "{}")))
+startup = logging.getLogger("startup")
+startup.addHandler(logging.StreamHandler())
+if "worker" in sys.argv:
+    startup.warning("said: through a handler of its own")
 FOLDER = Path(os.environ["TASK_JOURNAL"]).parent
 SIGNALS = (
     *("celeryd_init", "worker_init", "celeryd_after_setup", "worker_ready", "worker_shutting_down", "worker_shutdown"),

@@ -33,6 +33,7 @@ _TEXTS = {
     "directory": "/srv/my shop",
     "environment_file": "/dev/null",
     "base_config": "/dev/null",
+    "statedb": "/var/run/celery/%n.state",
     "take_over": "/srv/old shop/app.py",
     "user": "www-data",
     "default_queue": "orders",

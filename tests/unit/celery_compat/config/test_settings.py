@@ -390,7 +390,7 @@ def test_project_listing_shows_effect_of_each_setting() -> None:
     assert "task_time_limit     [task] time_limit = 30s" in text
     assert "[worker] concurrency: overridden (environment: GREENWORKER_WORKER_CONCURRENCY)" in text
     assert "used by Celery's own code: task_routes" in text
-    assert "worker_timer     greenworker has a single" in text
+    assert "worker_timer  greenworker has a single" in text
     assert "unknown to Celery: task_acks_lat; did you mean task_acks_late?" in text
     assert "shop_currency" not in text
 
