@@ -573,6 +573,7 @@ ROWS = (
         patches={
             "http.client:HTTPConnection": "close getresponse putrequest",
             "http.client:HTTPResponse": "_close_conn",
+            "threading:Thread": "start",  # for all clients, in a process without green threads
         },
         private_names={"http.client:HTTPResponse": "_close_conn"},
     ),

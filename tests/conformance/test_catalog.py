@@ -21,7 +21,7 @@ NOT_ALWAYS_PATCHED = {
     "threading:_start_joinable_thread",
     *("_thread:start_new_thread", "multiprocessing.connection:wait", "billiard.connection:wait"),  # eventlet
 }
-ONLY_IN_CHILDREN = {"multiprocessing.process:BaseProcess.start", "os:openpty"}
+ONLY_IN_CHILDREN = {"multiprocessing.process:BaseProcess.start", "os:openpty", "threading:Thread.start"}
 
 
 def words(*tables):
