@@ -35,6 +35,7 @@ from greenworker.consumer.handlers import ReceivedMessage
 from greenworker.errors import StopTask
 from greenworker.execution.request import RUNNING, Request, cache_run_options
 from greenworker.protocol.message import Envelope, TaskMessage, as_sent, embed, encode_task
+from greenworker.protocol.waiting import WAITING_SINCE
 
 if TYPE_CHECKING:
     from greenworker.execution.executor import StartLimits
@@ -307,9 +308,12 @@ def _was_parked(headers: Mapping[str, Any]) -> bool:
 def headers_of(message: TaskMessage, envelope: Envelope) -> Mapping[str, Any]:
     """Return the protocol 2 headers. For protocol 1, derive them from the body as Celery's worker does."""
     if message.protocol == 2:
-        return as_sent(envelope).headers if _was_parked(envelope.headers) else envelope.headers
+        headers = as_sent(envelope).headers if _was_parked(envelope.headers) else envelope.headers
+        if WAITING_SINCE in headers:
+            return {name: value for name, value in headers.items() if name != WAITING_SINCE}
+        return headers
     # These may not be JSON-serializable
     bare = replace(message, args=(), kwargs={}, callbacks=None, errbacks=None, chord=None)
     body = json.loads(encode_task(bare, protocol=1).body)
-    headers: dict[str, Any] = hybrid_to_proto2(envelope, body)[1]
-    return headers
+    derived: dict[str, Any] = hybrid_to_proto2(envelope, body)[1]
+    return derived

@@ -21,9 +21,10 @@ def saved_revokes(template: str, node: str, max_age: float) -> list[str]:
     try:
         files = list(path.parent.glob(f"{glob.escape(path.name)}*"))  # some kinds of dbm add a suffix
         if not files or (max_age and max(each.stat().st_mtime for each in files) < time.time() - max_age):
+            logger.info("Celery's --statedb %s is missing or too old, so no revokes are adopted", path.absolute())
             return []
         with shelve.open(str(path), "r") as saved:
-            return list(pickle.loads(zlib.decompress(saved["zrevoked"]))) if "zrevoked" in saved else []
+            ids = list(pickle.loads(zlib.decompress(saved["zrevoked"]))) if "zrevoked" in saved else []
     except Exception as exc:  # dbm and pickle raise errors of many kinds
         logger.warning(
             "Cannot read the revokes in Celery's --statedb %s, so those tasks may run: %r. If Celery's worker is still "
@@ -32,3 +33,5 @@ def saved_revokes(template: str, node: str, max_age: float) -> list[str]:
             exc,
         )
         return []
+    logger.info("Adopting %d revoke(s) from Celery's --statedb %s", len(ids), path)
+    return ids

@@ -117,6 +117,7 @@ class Holds:
         depths = self._count(queues)
         costs = {each.name: each for each in summarize_costs([self._node.costs.totals()])}
         settings = self._node.settings
+        host_waits = self._node.scheduler.statistics.host_waits()
         holds = []
         for stats, default in defaults.items():
             name = stats.task.name
@@ -125,6 +126,8 @@ class Holds:
                 running = max(running, len(self._isolation.children().pids))
             backlog = stats.waiting + depths.get(stats.queue, 0)
             if not (default and backlog and name in costs):
+                continue
+            if host_waits.get(next(iter(costs[name].hosts), ""), {}).get("waiting"):  # then [host PATTERN] holds it
                 continue
             per_core = runs_at_once(costs[name], facts[name].typical_run) or 0
             if per_core >= MIN_GAIN * running:

@@ -97,7 +97,7 @@ class Trial:
             with worker:
                 for program in programs:
                     build(self.client, program).apply_async()
-                wait_until(self._is_idle, 60.0, "the programs to end")
+                wait_until(self._is_idle, 60.0, "the programs to end", self._held)
                 with suppress(AssertionError):  # the caller reports the differences
                     wait_until(lambda: expected is None or not any(differences(expected, self._facts())), 10.0)
             with self.client.events.default_dispatcher() as dispatcher:
@@ -113,6 +113,10 @@ class Trial:
             if is_queued or any(ask()[NODE] for ask in (inspect.scheduled, inspect.reserved, inspect.active)):
                 return False
         return before == (len(self.scene.journal.lines()), len(self._task_events()))
+
+    def _held(self) -> list[Any]:
+        inspect = self.client.control.inspect([NODE], timeout=30.0)
+        return [ask() for ask in (inspect.scheduled, inspect.reserved, inspect.active)]
 
     def _task_events(self) -> list[dict[str, Any]]:
         return [event for event in self.monitor.events if event["type"].startswith("task-")]
@@ -161,6 +165,8 @@ def differences(celery: Facts, ours: Facts) -> Iterator[str]:
 @pytest.mark.parametrize(("seed", "pool"), CASES)
 def test_generated_programs_behave_as_on_celery(open_scene: OpenScene, seed: int, pool: str) -> None:
     programs = draw_programs(seed, PROGRAMS)
+    if pool in ("gevent", "eventlet"):  # in Celery, a task that raises CancelledError stays active for ever
+        programs = [program for program in programs if '"cancelled"' not in json.dumps(program)]
     trial = Trial(open_scene, seed)
     celery = CeleryWorker(trial.scene.folder, PROJECT, trial.environ, ["-n", NODE], pool=pool)
     expected = trial.run(celery, programs)

@@ -109,14 +109,16 @@ def test_signals_limits_logs_and_shutdown_are_those_of_celerys_pool(open_scene: 
 
 
 @FULL
-@pytest.mark.parametrize("command", ["celery", "greenworker"])
-@pytest.mark.parametrize("pool", ["threads", "eventlet"])
+@pytest.mark.parametrize(
+    ("command", "pool"), [("celery", "threads"), ("greenworker", "threads"), ("greenworker", "eventlet")]
+)
 def test_sigquit_lets_the_tasks_of_some_pools_finish(run: Run, command: str, pool: str) -> None:
+    """Celery's eventlet pool crashes when it tries to stop them, so its outcome varies."""
     with run.worker(command, "-P", pool, "--without-mingle") as process:
         export = run.scene.celery.send_task("pools.export")
         run.wait_for("exporting")
         process.send_signal(signal.SIGQUIT)
-        wait_until(lambda: " shutdown" in run.log.read_text(), 30.0)
+        wait_until(lambda: re.search("(Warm|Cold) shutdown|does not implement kill_job", run.log.read_text()), 30.0)
         (run.scene.folder / "exported").touch()
         process.wait(30.0)
     assert export.state == "SUCCESS"

@@ -25,6 +25,7 @@ echo "with a group: $(install --broker-file-group www-data) $(as www-data $venv/
 echo "its user, who is no member: $(as alice $venv/bin/python proj.py 2>&1 | tail -n 1) $(reads bob /etc/greenworker/shop.env)"
 start_redis
 echo "a failed reload: $(install -b redis://nobody:wrong@127.0.0.1:7391/0) $(grep -c wrong /etc/greenworker/shop.ini)"
+echo "a failed restart: $(install -b redis://nobody:wrong@127.0.0.1:7391/0 --umask 007) $(until_ consumes $unit && state $unit UMask)"
 as alice sh -c 'umask 077; echo KEY=secret >.env'
 echo "a private .env: $(install --environment-file .env) $(said 'chgrp www-data /srv/shop/.env')"
 install --environment-file /etc/greenworker/shop.env >/dev/null

@@ -49,8 +49,9 @@ def test_later_flags_take_effect_and_earlier_ones_stay(told: dict[str, str]) -> 
     assert told["its user, who is no member"] == "5 no"
 
 
-def test_a_failed_reload_leaves_the_earlier_settings(told: dict[str, str]) -> None:
+def test_a_failed_reload_or_restart_leaves_the_earlier_settings(told: dict[str, str]) -> None:
     assert told["a failed reload"] == "70 0"
+    assert told["a failed restart"] == "70 0077"
 
 
 def test_senders_reach_a_service_whose_file_names_no_state_directory(told: dict[str, str]) -> None:

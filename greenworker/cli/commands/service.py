@@ -180,7 +180,7 @@ def _add_present_files(plan: ServicePlan) -> None:
                 "check --result-backend, whose default depends on the broker."
             )
         present.add_sections(plan.sections)
-    elif keys := [f"[{header}] {key}" for header, values in plan.sections.items() for key in values]:
+    elif keys := _differing_keys(plan, present):
         plan.notes.append(
             f"Kept {plan.ini_file}, because it has been edited. Your flags do not change it, so set these there, and "
             f"run this command again without them: {', '.join(keys)}."
@@ -194,6 +194,15 @@ def _add_present_files(plan: ServicePlan) -> None:
     plan.sections = present.sections
     if plan.worker.get("environment_file") == str(plan.environment_file):
         plan.variables = read_variables(read_file(plan.environment_file)).values | plan.variables
+
+
+def _differing_keys(plan: ServicePlan, present: ServicePlan) -> list[str]:
+    return [
+        f"[{header}] {key}"
+        for header, values in plan.sections.items()
+        for key, value in values.items()
+        if present.sections.get(header, {}).get(key) != value
+    ]
 
 
 def _has_symlink(path: str) -> bool:
@@ -253,9 +262,12 @@ def _print_next_steps(plan: ServicePlan, summary: str, old_unit: str | None) -> 
         commands["Stop Celery's worker"] = f"sudo systemctl disable --now {shlex.quote(Path(old_unit).name)}{restart}"
     print("", *(f"  {purpose + ':':<28}{command}" for purpose, command in commands.items()), sep="\n")
     if re.search(rf"broker +sqlite:/+{SERVICES_STATE}", summary) and not plan.file_group:
+        cure = "run this command again with its group, as in --broker-file-group www-data"
+        if files.is_edited(plan.ini_file):
+            cure = f"set [broker] file_group to its group in {plan.ini_file}, and run this command again"
         print(
             f"\nOnly {plan.account.pw_name} can send tasks to this service's embedded broker. If your web server runs "
-            "as another user,\nrun this command again with its group, as in --broker-file-group www-data."
+            f"as another user,\n{cure}."
         )
 
 

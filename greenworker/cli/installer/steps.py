@@ -85,7 +85,7 @@ def apply(plan: ServicePlan, changed: Sequence[ServiceFile], undo: Callable[[], 
         return _reload(unit, undo, timeout)
     if is_running:
         print(f"A reload cannot apply this, so {unit} restarts, and takes no new tasks until the running ones finish.")
-    return _start(plan, timeout)
+    return _start(plan, undo if is_running else None, timeout)
 
 
 def _reload(unit: str, undo: Callable[[], None], timeout: float) -> int:
@@ -101,7 +101,8 @@ def _reload(unit: str, undo: Callable[[], None], timeout: float) -> int:
     return EXIT_OK
 
 
-def _start(plan: ServicePlan, timeout: float) -> int:
+def _start(plan: ServicePlan, undo: Callable[[], None] | None, timeout: float) -> int:
+    """If it fails, start it again after ``undo``, if there is one."""
     unit = plan.unit_name
     print(f"Starting {unit} as the user {plan.account.pw_name}, in {plan.worker['directory']}", flush=True)
     state = processes.restart(unit, timeout)
@@ -109,6 +110,12 @@ def _start(plan: ServicePlan, timeout: float) -> int:
         print(f"\n{processes.journal(state.invocation)}\n", flush=True)
     if state is not None and state.has_exited:
         processes.stop(unit, timeout)  # or systemd would try again every five seconds
+        if undo is not None:
+            undo()
+            processes.systemctl("daemon-reload")
+            processes.systemctl("start", "--no-block", unit)
+            print_stderr(f"{unit} failed to start, for the reason above. It starts again with its earlier settings.")
+            return EXIT_SOFTWARE
         print_stderr(
             f"{unit} failed to start, for the reason above, and is stopped. Correct that, and run this command again. "
             f"Or remove the service with: service uninstall {plan.name}"

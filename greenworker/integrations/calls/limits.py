@@ -10,18 +10,15 @@ Rules:
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from greenworker.integrations.calls.aiohttp import session_host
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.http_client import connection_host
 from greenworker.integrations.calls.observer import CallTiming, guarded, host_name
+from greenworker.integrations.calls.reading import AiohttpReading, follow_file, follow_stream
 from greenworker.integrations.calls.smtp import mail_server
 from greenworker.limits.calls.gate import CallGate, Turn
-from greenworker.limits.calls.unread import Progress
 
 FIRST_ERROR = 400  # of the HTTP statuses
 TURN = "_greenworker_turn"  # an attribute of a connection or a response
@@ -113,25 +110,8 @@ def _getresponse(original: Method, connection: Any, /, *args: Any, **kwargs: Any
         _end(turn)
     else:
         _give(response, turn)
-        turn.note_answer(_count_reads(response.fp))
+        turn.note_answer(follow_file(response.fp))
     return response
-
-
-def _count_reads(file: Any) -> Progress:
-    """Count at the socket's file, because urllib3 reads chunks past the methods of the response."""
-    raw = getattr(file, "raw", None)
-    if raw is None:  # a mock has answered
-        return lambda: None
-    reads: int | None = None
-    readinto = raw.readinto
-
-    def count_and_read(buffer: Any) -> Any:
-        nonlocal reads
-        reads = (reads or 0) + 1
-        return readinto(buffer)
-
-    raw.readinto = count_and_read
-    return lambda: reads
 
 
 def _get_conn(original: Method, pool: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -181,7 +161,7 @@ def handle_request(original: Method, transport: Any, /, request: Any, *args: Any
         raise
     finally:
         Limits.admitted.discard(id(request))
-    return _follow_stream(response, turn, "close", _close_stream)
+    return _follow_stream(response, turn, is_async=False)
 
 
 async def _handle_async_request(original: Method, transport: Any, /, request: Any, *args: Any, **kwargs: Any) -> Any:
@@ -191,40 +171,15 @@ async def _handle_async_request(original: Method, transport: Any, /, request: An
     except BaseException:
         _end(turn)
         raise
-    return response if turn is None else _follow_stream(response, turn, "aclose", _aclose_stream)
+    return response if turn is None else _follow_stream(response, turn, is_async=True)
 
 
-def _follow_stream(response: Any, turn: Turn, name: str, close: Method) -> Any:
-    """httpx closes a stream that has been read to its end, also if another transport has put it into a new response."""
+def _follow_stream(response: Any, turn: Turn, *, is_async: bool) -> Any:
     if response.is_closed or response.status_code >= FIRST_ERROR:
         turn.end()
     else:
-        setattr(response.stream, name, partial(close, response.stream, turn))
-        turn.note_answer(partial(_bytes_read, weakref.ref(response), weakref.ref(response.stream)))
+        follow_stream(response, turn, is_async=is_async)
     return response
-
-
-def _bytes_read(response_ref: Callable[[], Any], stream_ref: Callable[[], Any]) -> int | None:
-    response = response_ref()
-    if response is None:  # another transport may have put its stream into a new one, whose progress is unknown
-        return None if stream_ref() is None else 0
-    return int(response.num_bytes_downloaded) if response.is_stream_consumed else None
-
-
-def _close_stream(stream: Any, turn: Turn) -> None:
-    vars(stream).pop("close", None)
-    try:
-        stream.close()
-    finally:
-        turn.end()
-
-
-async def _aclose_stream(stream: Any, turn: Turn) -> None:
-    vars(stream).pop("aclose", None)
-    try:
-        await stream.aclose()
-    finally:
-        turn.end()
 
 
 def install_httpx(module: str = "httpx") -> None:
@@ -256,13 +211,8 @@ async def _session_request(original: Method, /, *args: Any, **kwargs: Any) -> An
         _end(turn)
     else:
         response.connection.add_callback(turn.end)
-        turn.note_answer(partial(_bytes_received, response.content, response.connection.transport))
+        turn.note_answer(AiohttpReading(response))
     return response
-
-
-def _bytes_received(content: Any, transport: Any) -> int | None:
-    """aiohttp receives a body by itself, until its buffer is full."""
-    return int(content.total_bytes) if transport is not None and transport.is_reading() else None
 
 
 def install_aiohttp() -> None:

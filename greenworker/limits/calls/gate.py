@@ -23,7 +23,7 @@ from typing import Any
 
 from greenworker.base.current import CurrentRun, current_run
 from greenworker.limits.calls.rules import HostRules
-from greenworker.limits.calls.unread import OpenResponses, Progress
+from greenworker.limits.calls.unread import OpenResponses, Reading
 
 # The messages to the arbiter. Each is a tuple of its kind, the number of the call, and what the comment lists.
 ASK = 0  # the host, the id of the run, the numbers of the enclosing calls, and whether it counts as running
@@ -50,9 +50,9 @@ class Turn:
     def has_ended(self) -> bool:
         return not self._gate.is_open(self.number)
 
-    def note_answer(self, progress: Progress) -> None:
+    def note_answer(self, reading: Reading) -> None:
         """Say that its response has arrived, and that the task has yet to read it."""
-        self._gate.note_answer(self.number, progress)
+        self._gate.note_answer(self.number, reading)
 
     def end(self) -> None:
         """Idempotent."""
@@ -140,11 +140,11 @@ class CallGate:
         """Return whether a call is waiting or running."""
         return number in self._runs
 
-    def note_answer(self, number: int, progress: Progress) -> None:
+    def note_answer(self, number: int, reading: Reading) -> None:
         """See Turn."""
         if self.is_open(number):
             self._answered.add(number)
-            self._responses.add(number, progress, time.monotonic())
+            self._responses.add(number, reading, time.monotonic())
 
     def report_unread(self) -> None:
         """Call this regularly, from one thread."""
@@ -170,14 +170,14 @@ class CallGate:
             self._numbers.pop(run_id, None)
 
     def end_run(self, run: object) -> None:
-        """End the calls that a run has left open. Its threads keep their places in line, and their unanswered calls."""
+        """End the calls that a run has left open. Its threads keep their places in line, and their active calls."""
         for number in tuple(self._numbers.pop(id(run), ())):
-            if number in self._answered:
+            if number in self._answered and not self._responses.is_being_read(number):
                 self.end(number)
             elif self.is_open(number):
                 self._runs[number] = 0
-                if number not in self._wakers:  # in case that no thread awaits its answer
-                    self._responses.add(number, lambda: 0, time.monotonic())
+                if number not in self._wakers and number not in self._answered:  # perhaps no thread awaits it
+                    self._responses.add(number, Reading(is_in_read=True), time.monotonic())
 
     def open(self) -> None:
         """Let all calls go ahead from now on, because the arbiter is gone."""

@@ -1,28 +1,49 @@
 """Finds the open responses that their task is not reading, perhaps because it waits for another call.
 
-A task may open all its streams before it reads the first, or hand a response to another thread. No hook runs for each
-chunk, so this polls.
+A task may open all its streams before it reads the first, hand a response to another thread, or give one up halfway
+with an exception that keeps it open.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 # All in seconds
 POLL_INTERVAL = 0.5
 UNREAD_AFTER = 2.0  # if the task has not begun to read
-STALLED_AFTER = 30.0  # if it has. It may be waiting for the server, as for a model that thinks.
+PAUSED_AFTER = 5.0  # between two reads
+STALLED_AFTER = 60.0  # in one read. Its server may be thinking, but the waiting call may also block its event loop.
 
-# Returns a number that changes as a response is read, or None while nobody is reading it
-Progress = Callable[[], int | None]
+
+class Reading:
+    """A context manager for each read of one response."""
+
+    def __init__(self, *, is_in_read: bool = False) -> None:
+        self._count = 0
+        self.is_in_read = is_in_read
+
+    def __enter__(self) -> None:
+        self._count += 1
+        self.is_in_read = True
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.is_in_read = False
+
+    def state(self) -> tuple[int, bool]:
+        """Return a number that grows from 0 as the response is read, and whether a read is waiting for the server."""
+        return self._count, self.is_in_read
 
 
 @dataclass(slots=True)
 class _Response:
-    progress: Progress
+    reading: Reading
+    state: tuple[int, bool]
     changed_at: float
-    last: int | None = None
+
+    @property
+    def patience(self) -> float:
+        count, is_active = self.state
+        return STALLED_AFTER if is_active else PAUSED_AFTER if count else UNREAD_AFTER
 
 
 class OpenResponses:
@@ -31,20 +52,25 @@ class OpenResponses:
     def __init__(self) -> None:
         self._responses: dict[int, _Response] = {}  # by the number of the call
 
-    def add(self, number: int, progress: Progress, now: float) -> None:
-        self._responses[number] = _Response(progress, now)
+    def add(self, number: int, reading: Reading, now: float) -> None:
+        self._responses[number] = _Response(reading, reading.state(), now)
 
     def discard(self, number: int) -> None:
         self._responses.pop(number, None)
+
+    def is_being_read(self, number: int) -> bool:
+        """Return whether a thread is in a read of that response."""
+        response = self._responses.get(number)
+        return response is not None and response.reading.is_in_read
 
     def take_unread(self, now: float) -> list[int]:
         """Return the calls whose responses have turned out to be unread, and forget them."""
         unread = []
         for number, response in self._responses.copy().items():
-            progress = response.progress()
-            if progress != response.last:
-                response.last, response.changed_at = progress, now
-            elif now > response.changed_at + (UNREAD_AFTER if progress is None else STALLED_AFTER):
+            state = response.reading.state()
+            if state != response.state:
+                response.state, response.changed_at = state, now
+            elif now > response.changed_at + response.patience:
                 unread.append(number)
                 self.discard(number)
         return unread

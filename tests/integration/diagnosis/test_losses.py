@@ -83,7 +83,7 @@ def test_one_restart_with_the_written_file_ends_the_losses(shop):
         sections = written(shop)
         assert sections["worker"]["min_concurrency"] == "6"
         assert sections["limit shop.*index"] == ONE_AT_A_TIME
-        assert 1 <= int(sections["limit shop.deliver"]["max_running"]) <= service.capacity
+        assert 1 <= int(sections[f"host {host}"]["max_running"]) <= service.capacity
 
         again = shop.run("doctor", "--timeout", "3s", "--write", "worker.ini")
         assert (again.returncode, "expected a new file" in again.stderr) == (64, True)

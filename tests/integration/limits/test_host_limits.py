@@ -139,8 +139,14 @@ def test_errors_that_a_task_keeps_unread_do_not_count(site: Site, place: str, ta
 
 
 @places
-def test_the_calls_of_threads_go_on_counting_after_their_run(site: Site, place: str, tag: str) -> None:
-    site.scene.run(place, "leave_calling", f"{site.two.url}/{tag}/slow/1", 4)
+def test_a_broken_stream_that_a_task_keeps_does_not_count(site: Site, place: str, tag: str) -> None:
+    assert site.scene.run(place, "keep_broken_streams", f"{site.two.url}/{tag}/break/0", 20) == "RemoteProtocolError"
+
+
+@places
+@pytest.mark.parametrize("action", ["slow", "stream"])
+def test_the_calls_of_threads_go_on_counting_after_their_run(site: Site, place: str, action: str, tag: str) -> None:
+    site.scene.run(place, "leave_calling", f"{site.two.url}/{tag}/{action}/1", 4)
     wait_until(lambda: len(site.two.counts.starts[tag]) == 4 and not site.two.counts.running[tag], 20.0)
     assert site.two.counts.peaks[tag] == 2
 

@@ -97,6 +97,15 @@ def keep_errors(url, count):
     return [each.exception().code for each in calls]
 
 
+def keep_broken_streams(url, count):
+    with ThreadPoolExecutor(count) as threads, httpx.Client(timeout=20) as session:
+        calls = [
+            threads.submit(lambda: session.send(session.build_request("GET", url), stream=True).read())
+            for _ in range(count)
+        ]
+        return {type(each.exception()).__name__ for each in calls}.pop()
+
+
 def leave_calling(url, count):
     for _ in range(count):
         threading.Thread(target=get, args=("requests", url)).start()

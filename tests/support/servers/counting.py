@@ -1,6 +1,7 @@
 """An HTTP server that counts its calls at once. ``/TAG/ACTION/SECONDS`` answers after that time.
 
-With ``slow`` it is the headers that take so long, and with ``stream`` the body. Each TAG has figures of its own.
+With ``slow`` it is the headers that take so long, and with ``stream`` the body. With ``break``, the body is cut off.
+Each TAG has figures of its own.
 """
 
 from __future__ import annotations
@@ -74,6 +75,10 @@ class Handler(BaseHTTPRequestHandler):
                 if action == "stream":
                     self.wfile.write(head)
                 time.sleep(0 if is_refused else float(seconds))
+            if action == "break":
+                self.close_connection = True
+                self.wfile.write(head)
+                return
             self.wfile.write(b"k" if action == "stream" else head + b"k")
 
     def log_message(self, *args: Any) -> None:
