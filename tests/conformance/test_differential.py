@@ -54,6 +54,9 @@ class Allowed(NamedTuple):
 
 
 ALLOWED = [
+    Allowed(
+        "a task-retried event has the cause in every pool, as in prefork", r"\S+ task-retried\.exception: .Retry\("
+    ),
     Allowed("a task-sent event names the node", rf"\S+ task-sent\.hostname: '<sender>'.* => '{NODE}'"),
     Allowed(
         "any part of a chord may be the last, which sends the body",
@@ -165,8 +168,8 @@ def differences(celery: Facts, ours: Facts) -> Iterator[str]:
 @pytest.mark.parametrize(("seed", "pool"), CASES)
 def test_generated_programs_behave_as_on_celery(open_scene: OpenScene, seed: int, pool: str) -> None:
     programs = draw_programs(seed, PROGRAMS)
-    if pool in ("gevent", "eventlet"):  # in Celery, a task that raises CancelledError stays active for ever
-        programs = [program for program in programs if '"cancelled"' not in json.dumps(program)]
+    if pool in NAMED_POOLS:  # there, Celery loses track of a task that raises a BaseException
+        programs = [program for program in programs if not re.search('"(cancelled|generator)"', json.dumps(program))]
     trial = Trial(open_scene, seed)
     celery = CeleryWorker(trial.scene.folder, PROJECT, trial.environ, ["-n", NODE], pool=pool)
     expected = trial.run(celery, programs)

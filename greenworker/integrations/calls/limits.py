@@ -10,6 +10,8 @@ Rules:
 
 from __future__ import annotations
 
+import queue
+from contextlib import suppress
 from typing import Any
 
 from greenworker.integrations.calls.aiohttp import session_host
@@ -116,8 +118,12 @@ def _getresponse(original: Method, connection: Any, /, *args: Any, **kwargs: Any
 
 def _get_conn(original: Method, pool: Any, /, *args: Any, **kwargs: Any) -> Any:
     is_forwarded = pool.proxy is not None and (pool.host, pool.port) == (pool.proxy.host, pool.proxy.port)
-    # Through a proxy, only the request has the host.
-    turn = None if is_forwarded else _wait(host_name(pool.host, pool.port, pool.scheme))
+    try:
+        # Through a proxy, only the request has the host.
+        turn = None if is_forwarded else _wait(host_name(pool.host, pool.port, pool.scheme))
+    except BaseException:
+        _make_room(pool)
+        raise
     try:
         connection = original(pool, *args, **kwargs)
     except BaseException:
@@ -125,6 +131,13 @@ def _get_conn(original: Method, pool: Any, /, *args: Any, **kwargs: Any) -> Any:
         raise
     _give(connection, turn)
     return connection
+
+
+def _make_room(pool: Any) -> None:
+    """urllib3 refills its pool after an interrupted wait, although nothing was taken, and fails if that is full."""
+    with suppress(queue.Empty):
+        if pool.pool is not None and (connection := pool.pool.get(block=False)) is not None:
+            connection.close()
 
 
 def install_http_client() -> None:

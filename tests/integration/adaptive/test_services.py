@@ -243,7 +243,7 @@ def test_the_operator_sees_the_service_and_a_section_that_protects_it(shared, re
     )
     assert finding["text"].startswith(f"{lost} run(s) of green.alert succeeded although their call to {host} failed")
     section = finding["fix"].partition("\n")[2]
-    assert int(re.match(r"\[limit green.alert\]\nmax_running = (\d+)", section)[1]) <= 3 * cpu_count()
+    assert int(re.match(rf"\[host {host}\]\nmax_running = (\d+)", section)[1]) <= 3 * cpu_count()
     (shared.scene.folder / "fix.ini").write_text(section)
     assert shared.command("check-config", "-C", "fix.ini", "--import").returncode == 0
 

@@ -168,6 +168,9 @@ def test_a_deadline_or_a_revoke_ends_a_wait_and_the_reports_show_it(site: Site, 
         busy = scene.call("child", "get", "requests", f"{one.url}/busy/slow/40", 60)
         wait_until(lambda: one.counts.running["busy"])
         assert scene.run(place, "give_up", f"{one.url}/{tag}/slow/0") == "gave up"
+        if "threads, " not in str(scene.client.control.inspect().stats()):
+            stopped = scene.run(place, "get_from_blocking_pool", f"{one.url}/{tag}/slow/0", soft_time_limit=0.5)
+            assert stopped == "SoftTimeLimitExceeded"
         waiting = scene.call("child", "get", "httpx", f"{one.url}/{tag}/slow/0")
 
         def row() -> dict[str, Any]:

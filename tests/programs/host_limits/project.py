@@ -106,6 +106,13 @@ def keep_broken_streams(url, count):
         return {type(each.exception()).__name__ for each in calls}.pop()
 
 
+def get_from_blocking_pool(url):
+    try:
+        urllib3.PoolManager(block=True).request("GET", url)
+    except Exception as exc:
+        return type(exc).__name__
+
+
 def leave_calling(url, count):
     for _ in range(count):
         threading.Thread(target=get, args=("requests", url)).start()
