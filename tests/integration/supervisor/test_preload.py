@@ -212,7 +212,7 @@ def test_the_template_is_to_its_forks_what_the_parent_is_in_prefork(project: Pro
     for event in "worker_init", "worker_ready", "cleared", "worker_shutdown", "atexit":
         assert project.pids(event) == [template_of(worker)], event
     assert len(project.pids("greeted")) == 1
-    assert len(project.pids("late")) == (0 if mode == "default" else 5)
+    assert len(project.pids("late")) == (5 if mode == "green" else 0)  # the others get no worker_process_init
     assert not list(project.scene.folder.glob("certificate-*"))
     assert "Traceback" not in worker.output
 
@@ -244,8 +244,9 @@ def test_each_process_imports_a_project_that_is_not_for_forking(
 ) -> None:
     project.write_extra(extra)
     with project.worker(*arguments) as worker:
-        starts = 2 if "'threads'" in extra else 1  # only the import shows that these tasks run green
-        assert len(project.pids("import")) == len(project.pids("worker_init")) == 3 * starts
+        starts = 2 if "'threads'" in extra else 1  # only the import shows the pool
+        assert len(project.pids("import")) == 3 * starts
+        assert len(project.pids("worker_init")) == 3
         assert len(set(project.pids("import"))) == len(project.pids("worker_ready")) == 3
         assert "Not preloading" not in worker.output
 
