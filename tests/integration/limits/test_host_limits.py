@@ -26,6 +26,7 @@ class Site(NamedTuple):
     """``two`` and ``other`` take two calls at once, and ``paced`` twenty a second."""
 
     scene: Scene
+    pool: str
     two: CountingServer
     other: CountingServer
     paced: CountingServer
@@ -51,9 +52,10 @@ def site(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
             f"host {paced.host}": {"rate_limit": "20/s"},
             f"host {mail.host}": {"max_running": 2, "rate_limit": "20/s"},
             "task tests.*": {"soft_time_limit": "25s"},
+            "task tests.brief_*": {"soft_time_limit": "1s"},
         }
         with worker(scene, "-P", request.param, "-c", "12", "--children", "4", **sections):
-            yield Site(scene, two, other, paced, mail)
+            yield Site(scene, request.param, two, other, paced, mail)
 
 
 @pytest.fixture
@@ -110,8 +112,6 @@ def test_runs_may_copy_between_two_hosts_in_both_directions(site: Site, place: s
 
 @FULL
 def test_a_call_that_a_global_thread_makes_for_a_streaming_run_goes_ahead_in_the_end(site: Site, tag: str) -> None:
-    if "threads, " in str(site.scene.client.control.inspect().stats()):
-        pytest.skip("native threads do not know whom they work for")
     site.scene.run("green", "start_executor")
     url = f"{site.two.url}/{tag}/stream/0.1"
     assert outcomes(site.scene, site.scene.send("green", "copy", url, url, "executor", count=2)) == [["ok", "ok"]] * 2
@@ -168,8 +168,8 @@ def test_a_deadline_or_a_revoke_ends_a_wait_and_the_reports_show_it(site: Site, 
         busy = scene.call("child", "get", "requests", f"{one.url}/busy/slow/40", 60)
         wait_until(lambda: one.counts.running["busy"])
         assert scene.run(place, "give_up", f"{one.url}/{tag}/slow/0") == "gave up"
-        if "threads, " not in str(scene.client.control.inspect().stats()):
-            stopped = scene.run(place, "get_from_blocking_pool", f"{one.url}/{tag}/slow/0", soft_time_limit=0.5)
+        if place == "child" or site.pool != "threads":
+            stopped = scene.run(f"brief_{place}", "get_from_blocking_pool", f"{one.url}/{tag}/slow/0")
             assert stopped == "SoftTimeLimitExceeded"
         waiting = scene.call("child", "get", "httpx", f"{one.url}/{tag}/slow/0")
 

@@ -244,9 +244,7 @@ def test_each_process_imports_a_project_that_is_not_for_forking(
 ) -> None:
     project.write_extra(extra)
     with project.worker(*arguments) as worker:
-        starts = 2 if "'threads'" in extra else 1  # only the import shows the pool
-        assert len(project.pids("import")) == 3 * starts
-        assert len(project.pids("worker_init")) == 3
+        assert len(project.pids("import")) == len(project.pids("worker_init")) == 3
         assert len(set(project.pids("import"))) == len(project.pids("worker_ready")) == 3
         assert "Not preloading" not in worker.output
 

@@ -26,8 +26,9 @@ def call(name, *args):
     return globals()[name](*args)
 
 
-app.task(name="tests.green", isolation="green")(call)
-app.task(name="tests.child", isolation="process")(call)
+for prefix in "tests.", "tests.brief_":
+    app.task(name=f"{prefix}green", isolation="green")(call)
+    app.task(name=f"{prefix}child", isolation="process")(call)
 
 
 def get(client, url, timeout=20):
