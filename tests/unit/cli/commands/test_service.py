@@ -164,7 +164,7 @@ def test_an_ini_file_that_was_written_by_hand_stays_and_names_the_user(install, 
 
 def test_the_units_own_account_keeps_its_writable_home(install, monkeypatch):
     assert "HOME=/usr/sbin" in install("-A", "proj", user=("--user", "daemon")).files["10-install.conf"]
-    monkeypatch.setattr(texts, "STATE_DIRECTORY", Path("/usr/sbin"))
+    monkeypatch.setattr(texts, "SERVICES_STATE", Path("/usr/sbin"))
     assert "HOME=" not in install("-A", "proj", user=("--user", "daemon")).files["10-install.conf"]
 
 
