@@ -2,7 +2,8 @@
 
 Rules:
 
-* Up to SAMPLED_RATE runs a second, all are measured. Of more, a random sample is, in which each stands for several.
+* Up to QUIET_RATE runs a second, all are measured, because the sample of a single burst would be too small to trust.
+  Of more, a random SAMPLED_RATE are, each of which stands for several.
 * The counts of runs and of failed calls are exact. After a failed call, all calls are observed for a while, because
   the reports on a service that refuses calls have to know how many were open.
 """
@@ -12,7 +13,8 @@ from __future__ import annotations
 import math
 from random import Random
 
-SAMPLED_RATE = 50  # runs a second
+QUIET_RATE = 200  # runs a second, like the next
+SAMPLED_RATE = 50
 WATCH_AFTER_FAILURE = 10.0  # seconds
 
 _random = Random().random  # not the project's generator, which may have a fixed seed
@@ -36,8 +38,11 @@ class Sampler:
             self._started = 0
             self._second_ends_at = now + 1
         self._started += 1
-        weight = (max(self._started, self._before) - 1) // SAMPLED_RATE + 1
-        return weight if weight == 1 or _random() * weight < 1 else 0
+        rate = max(self._started, self._before)
+        if rate <= QUIET_RATE:
+            return 1
+        weight = (rate - 1) // SAMPLED_RATE + 1
+        return weight if _random() * weight < 1 else 0
 
     def on_failed_call(self, now: float) -> None:
         self.watches_calls_until = now + WATCH_AFTER_FAILURE

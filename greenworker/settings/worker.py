@@ -159,7 +159,7 @@ class WorkerSettings:
         True,
         Boolean(),
         "Split each run's time into CPU time, queries, calls and waits, for greenworker top, the dashboard and the "
-        "metrics. Of a task name with more than 50 green runs a second, only a sample is timed, unless [task] "
+        "metrics. Of a task name with more than 200 green runs a second, only a sample is timed, unless [task] "
         "history is on. See docs/how-to/history.md.",
     )
     watch_shared_state: bool = setting(
