@@ -54,7 +54,7 @@ def installed_user(plan: ServicePlan) -> str | None:
 
 
 def keep_extra_lines(plan: ServicePlan) -> None:
-    """Add to ``plan`` what earlier runs have written for --from, --gid and --umask, unless it sets that anew."""
+    """Add to ``plan`` what earlier runs have written for --from, --gid and --umask, unless it sets that again."""
     path = drop_in_directory(plan) / EXTRA_DROP_IN
     if is_edited(path):
         return

@@ -28,8 +28,8 @@ class HostRules:
     """``find`` takes a host as ``name:port``, and returns its limit, or None if it has none."""
 
     def __init__(self, sections: Mapping[str, HostSettings]) -> None:
-        most_literal_first = sorted(sections, key=lambda pattern: -sum(each not in "*?" for each in pattern))
-        self._rules = [(*_normalize(pattern), pattern, sections[pattern]) for pattern in most_literal_first]
+        most_specific_first = sorted(sections, key=lambda pattern: -sum(each not in "*?" for each in pattern))
+        self._rules = [(*_normalize(pattern), pattern, sections[pattern]) for pattern in most_specific_first]
         self.find = functools.lru_cache(CACHED_HOSTS)(self._find)
 
     def _find(self, host: str) -> HostLimit | None:

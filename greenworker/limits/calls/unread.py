@@ -41,7 +41,7 @@ class _Response:
     changed_at: float
 
     @property
-    def patience(self) -> float:
+    def timeout(self) -> float:
         count, is_active = self.state
         return STALLED_AFTER if is_active else PAUSED_AFTER if count else UNREAD_AFTER
 
@@ -70,7 +70,7 @@ class OpenResponses:
             state = response.reading.state()
             if state != response.state:
                 response.state, response.changed_at = state, now
-            elif now > response.changed_at + response.patience:
+            elif now > response.changed_at + response.timeout:
                 unread.append(number)
                 self.discard(number)
         return unread

@@ -42,7 +42,7 @@ def load(tmp_path, text):
         ("[::1]:81", ("[::1]", 4, None)),
     ],
 )
-def test_the_most_literal_pattern_applies(tmp_path, host, expected) -> None:
+def test_the_most_specific_pattern_applies(tmp_path, host, expected) -> None:
     limit = HostRules(load(tmp_path, SECTIONS).hosts).find(host)
     assert (limit and limit[:3]) == expected
 
