@@ -212,7 +212,10 @@ class Arbiter:
             for call in line.running:
                 if call.run is not None and call.is_unread:
                     unread[call.run].append(call)
+                    unread[call.caller].append(call)
         for line in self._lines.values() if unread else ():
             for call in line.waiting:
-                if call.run in unread:
-                    self._enqueue(call, unread[call.run])
+                # A native thread that has outlived its run, as in a global pool, may work for any run of its process.
+                owner = call.caller if call.run is None else call.run
+                if owner in unread:
+                    self._enqueue(call, unread[owner])
