@@ -341,6 +341,18 @@ ROWS = (
         patches={"urllib3.connectionpool:ConnectionPool": "QueueCls"},
     ),
     Row(
+        name="urllib3_poll",
+        module="urllib3.connection",
+        kind=Kind.GREEN,
+        installer="http_speedups:poll_urllib3_without_yielding",
+        change="Version 2 checks an idle connection without yielding.",
+        reason="A green poll makes a timer and waits for the event loop, even with a timeout of 0.",
+        loss="Each call on a reused connection takes about a tenth more CPU time",
+        code="integrations/http_speedups.py",
+        tested=Versions("urllib3", "1.26", "2.8"),
+        patches={"urllib3.connection": "wait_for_read"},
+    ),
+    Row(
         name="httpx_limit",
         module="httpx",
         kind=Kind.GREEN,

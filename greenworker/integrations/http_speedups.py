@@ -102,6 +102,19 @@ def poll_httpcore2_without_yielding(threads: DriverThreads) -> None:
     poll_without_yielding(threads, "httpcore2")
 
 
+def poll_urllib3_without_yielding(threads: DriverThreads) -> None:
+    """Check an idle connection with one system call. A green poll is a tenth of the CPU time of a whole request."""
+    module: Any = sys.modules["urllib3.connection"]
+    if not hasattr(module, "wait_for_read"):  # version 1
+        return
+    original, polling = module.wait_for_read, NativePolling(threads.backend)
+
+    def wait_for_read(sock: Any, timeout: float | None = None) -> bool:
+        return polling.is_readable(sock) if timeout == 0 else bool(original(sock, timeout))
+
+    module.wait_for_read = wait_for_read
+
+
 def lift_default_limit(threads: object, package: str = "httpx") -> None:
     """Let a Client without ``limits`` open a connection for each task, as its copies in prefork's children would.
 

@@ -50,6 +50,12 @@ def test_a_default_client_has_a_connection_for_each_caller_and_polls_without_yie
 
 @pytest.mark.quick_cases("gevent")
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+def test_urllib3_checks_an_idle_connection_without_yielding(pool: str) -> None:
+    run_patched(pool, load_program("libraries/with_urllib3"))
+
+
+@pytest.mark.quick_cases("gevent")
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
 def test_asyncio_has_a_large_tls_buffer_only_for_large_responses(
     server: KeepAliveServer, certificates: Path, pool: str
 ) -> None:
