@@ -125,11 +125,11 @@ class Arbiter:
         kind, number, *details = message
         calls = self._calls[caller]
         if kind == ASK:
-            host, run_id, enclosing, counts_as_running = details
+            host, run_id, enclosing, *flags = details
             run = (caller, run_id) if run_id else None
             limit = self._rules.find(host)
             assert limit is not None
-            call = Call(caller, number, host, self._line(limit), run, time.monotonic(), counts_as_running)
+            call = Call(caller, number, host, self._line(limit), run, time.monotonic(), *flags)
             calls[number] = call
             self.waits.on_arrival(host, limit.pattern)
             self._enqueue(call, [calls[each] for each in enclosing if each in calls])
@@ -215,7 +215,6 @@ class Arbiter:
                     unread[call.caller].append(call)
         for line in self._lines.values() if unread else ():
             for call in line.waiting:
-                # A native thread that has outlived its run, as in a global pool, may work for any run of its process.
-                owner = call.caller if call.run is None else call.run
+                owner = call.caller if call.may_serve_any_run else call.run
                 if owner in unread:
                     self._enqueue(call, unread[owner])

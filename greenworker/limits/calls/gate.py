@@ -26,7 +26,7 @@ from greenworker.limits.calls.rules import HostRules
 from greenworker.limits.calls.unread import OpenResponses, Reading
 
 # The messages to the arbiter. Each is a tuple of its kind, the number of the call, and what the comment lists.
-ASK = 0  # the host, the id of the run, the numbers of the enclosing calls, and whether it counts as running
+ASK = 0  # the host, the id of the run, the numbers of the enclosing calls, and the two flags of a line's Call
 UNREAD = 1  # its response is open, and the task is not reading it
 END = 2  # it has ended, or has given up waiting
 Send = Callable[[tuple[Any, ...]], object]
@@ -122,7 +122,8 @@ class CallGate:
         self._numbers.setdefault(run_id, set()).add(number)
         enclosing = tuple(filter(self.is_open, _ENCLOSING.get()))[-MAX_ENCLOSING:]
         _ENCLOSING.set((*enclosing, number))
-        return ASK, number, host, run_id, enclosing, counts_as_running
+        may_serve_any_run = not run_id or current_run() is None
+        return ASK, number, host, run_id, enclosing, counts_as_running, may_serve_any_run
 
     def _ask(self, message: tuple[Any, ...], wake: Callable[[], object]) -> None:
         self._wakers[message[1]] = wake

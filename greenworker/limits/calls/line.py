@@ -34,6 +34,7 @@ class Call:
     run: Hashable | None
     asked_at: float
     counts_as_running: bool = True
+    may_serve_any_run: bool = False  # its thread may be in a global pool, whichever run has started it
     enclosing: list[Call] = field(default_factory=list)  # while it waits
     nested_waits: int = 0  # the waiting calls that it encloses
     is_unread: bool = False

@@ -118,6 +118,15 @@ def test_a_call_that_a_global_thread_makes_for_a_streaming_run_goes_ahead_in_the
 
 
 @FULL
+def test_so_does_one_whose_thread_was_started_by_a_run_that_is_still_going(site: Site, tag: str) -> None:
+    [starter] = site.scene.send("green", "start_executor", f"{site.paced.url}/{tag}/slow/12")
+    wait_until(lambda: site.paced.counts.starts[tag])
+    url = f"{site.two.url}/{tag}/stream/0.1"
+    assert outcomes(site.scene, site.scene.send("green", "copy", url, url, "executor", count=2)) == [["ok", "ok"]] * 2
+    assert not site.scene.client.AsyncResult(starter).ready()
+
+
+@FULL
 @places
 @pytest.mark.parametrize("client", ["requests", "httpx"])
 def test_a_run_may_open_more_streams_than_the_limit_before_it_reads(site: Site, place: str, client: str, tag) -> None:

@@ -120,8 +120,11 @@ def leave_calling(url, count):
     time.sleep(0.3)
 
 
-def start_executor():
+def start_executor(then_get=None):
+    global EXECUTOR
+    EXECUTOR = ThreadPoolExecutor(2)
     list(EXECUTOR.map(time.sleep, [0.1, 0.1]))
+    return then_get and get("requests", then_get, timeout=30)
 
 
 def leave_open(url, count):
