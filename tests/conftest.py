@@ -44,7 +44,7 @@ NOT_FAST = (
     *("cli/commands/test_config", "cli/test_output", "execution/test_coroutines", "green/", "pool/test_slots"),
     *("pool/test_throws", "scripts/", "settings/test_reference", "supervisor/test_supervisor", "testing/", "watchdog/"),
     "worker/process/test_signals",
-    *("app/test_types", "integrations/test_catalog", "test_public_api"),  # these need more than the group test-fast
+    *("app/test_types", "integrations/test_catalog"),  # these need more than the group test-fast
 )
 
 QUICK_ON_POSTGRESQL = ("_contract", "_store", "_stores")  # how the names of these files end

@@ -8,12 +8,11 @@ Invariants:
 
 * A task is sent under the first lease that lists it. A node acquires the first free lease for those of its tasks that
   no earlier lease lists, and rechecks the earlier lists before it sends anything.
-* A node does not acquire a lease that lists none of its tasks. Older greenworker versions only know the first lease,
-  and send nothing while another node holds it.
+* A node does not acquire a lease that lists none of its tasks, unless no other is left.
 * Tasks that a new holder does not know stay in the list as orphans, with their progress, so that a node that knows them
   can continue from there.
 
-A task list is simply the progress stored with the lease (broker/beat.py), so older versions read and write it too.
+A task list is simply the progress stored with the lease (broker/beat.py).
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ ORPHAN_PREFIX = "\x1fleft "
 ORPHAN_TIMEOUT = 60  # seconds; an orphan not adopted by then counts as removed, and restarts if it returns
 # How many times a held lease's list must be found empty before its holder is assumed to have nothing to send.
 MAX_EMPTY_READS = 4
-# The destination of a task that was listed by a release up to 0.11.0, or whose router has failed. It matches any other.
+# The destination of a task that was listed without one, or whose router has failed. It matches any other.
 UNKNOWN = ""
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")  # a memory address in a repr, which differs between processes
 Metadata = Mapping[str, Progress]
@@ -78,10 +77,10 @@ def _variant(task: PeriodicTask) -> str:
 class TaskList:
     """The task list stored with one lease.
 
-    ``progress``: the progress of the tasks that the holder sends. ``calls``: their digests, or None if an older version
-    wrote the list. ``queue``: the holder's default queue. ``orphans``: see the module docstring. ``orphaned_at``: when
-    they were orphaned, in Unix seconds. ``variants``: each task's variant digest, or None as for ``calls``.
-    ``destinations`` and ``orphan_destinations`` are by name, and empty if an older version wrote the list.
+    ``progress``: the progress of the tasks that the holder sends. ``calls``: their digests, or None if the list has
+    none. ``queue``: the holder's default queue. ``orphans``: see the module docstring. ``orphaned_at``: when they
+    were orphaned, in Unix seconds. ``variants``: each task's variant digest, or None as for ``calls``.
+    ``destinations`` and ``orphan_destinations`` are by name, and likewise may be empty.
     """
 
     progress: Mapping[str, Progress]
@@ -126,7 +125,7 @@ class TaskList:
         return self.has_call(task, profile) and profile.agrees(task.name, self.destinations)
 
     def has_call(self, task: PeriodicTask, profile: NodeProfile) -> bool:
-        """Like ``has``, for any destination. Older versions store no digests, so their lists match by name alone."""
+        """Like ``has``, for any destination. A list without digests matches by name alone."""
         return task.name in self.progress and (self.calls is None or profile.digest(task) in self.calls)
 
     def orphan(self, task: PeriodicTask, profile: NodeProfile, now: int) -> Progress | None:
@@ -179,7 +178,7 @@ class Leases:
     * ``tasks``: the periodic tasks that this node sends.
     * ``unsent``: tasks that no node sends, because all leases are held.
     * ``lost``: whether the last ``lead`` found that another node had taken over this node's lease.
-    * ``sent_to_other_queue``: tasks that a node of an older version sends, whose default queue is ``other_queue``.
+    * ``sent_to_other_queue``: tasks that are listed without destinations, by a node with the default ``other_queue``.
     * ``sent_differently``: tasks that another node sends with different arguments, options or schedules.
     """
 

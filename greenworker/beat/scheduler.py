@@ -44,7 +44,7 @@ def beat_store(app: App, *, create: bool = False, lease: int = 0) -> BeatStore:
     """
     settings = app.settings
     publishing = replace(publisher_options(settings), connections=1)
-    name = f"{app.name}#{lease + 1}" if lease else app.name  # lease 0 keeps the name that older versions use
+    name = f"{app.name}#{lease + 1}" if lease else app.name
     options = BeatOptions(name, settings.beat.lease_timeout, create, state_directory(settings))
     return driver_for(settings).beat_store(publishing, options)
 

@@ -1,7 +1,7 @@
 """The rows that let runs share a process, and that keep the worker's own processes in order."""
 
 from greenworker.catalog.integrations import ASGIREF, DJANGO
-from greenworker.catalog.rows import Kind, Row, Versions
+from greenworker.catalog.rows import Kind, Row
 
 ROWS = (
     Row(
@@ -143,16 +143,6 @@ ROWS = (
         code="django/records.py",
         tested=DJANGO._replace(oldest="6.0"),
         optional_names={"django.tasks.base:TaskResult()": "_return_value"},
-    ),
-    Row(
-        name="structlog",
-        kind=Kind.BUILT_IN,
-        change="The worker warns if structlog logs local variables.",
-        reason="Before 25.5, its formatter has no public name.",
-        loss="There is no warning",
-        code="integrations/structlog.py",
-        tested=Versions("structlog", "26.1", "26.1"),
-        unchecked_names={"structlog.dev:ConsoleRenderer()": "_exception_formatter"},
     ),
     Row(
         name="argparse",

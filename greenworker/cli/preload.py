@@ -17,7 +17,7 @@ from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.forking import close_idle_connections
 from greenworker.integrations.registry import registry
 from greenworker.middleware.start_context import StartContext
-from greenworker.service.ipc import IMPORT_TEMPLATE_VARIABLE, OLD_TEMPLATE_VARIABLE, WORKER_TEMPLATE_VARIABLE
+from greenworker.service.ipc import IMPORT_TEMPLATE_VARIABLE, WORKER_TEMPLATE_VARIABLE
 from greenworker.service.template_link import ParentDuties
 from greenworker.settings import Settings
 from greenworker.settings.urls import broker_of
@@ -49,9 +49,6 @@ class Preload:
         self._own_descriptors = own_descriptors
         self._hazards = ForkHazards(self._backend)
         self._has_declined = False
-        if OLD_TEMPLATE_VARIABLE in self._requests:
-            self._requests.pop(OLD_TEMPLATE_VARIABLE).decline()
-            logger.warning("Not preloading until the service is restarted: its supervisor is of an older version")
 
     def serve_import(self, app: App) -> Fork | None:
         """Become the template of the import and return in its forks, or return None. See ``Template.run``."""

@@ -54,8 +54,7 @@ def _wait(reports: socket.socket, pid: int, timeout: float) -> None:
         except TimeoutError:  # a single process is silent while it starts again
             if not state and time.monotonic() > sent_at + FIRST_REPORT_TIMEOUT:
                 raise GreenworkerError(
-                    f"process {pid} got HUP, but does not report the result, so read its log. That needs "
-                    "Type=notify, and one restart after an upgrade from 0.8.0 or earlier"
+                    f"process {pid} got HUP, but does not report the result, so read its log. That needs Type=notify"
                 ) from None
         has_begun |= state == ReloadState.LOADING
         if has_begun and state == ReloadState.FAILED:

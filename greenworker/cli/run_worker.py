@@ -55,7 +55,6 @@ from greenworker.green.patching import PatchFinding, blocking_drivers, check, pr
 from greenworker.green.unpatching import is_patched_by_project
 from greenworker.integrations.registry import registry
 from greenworker.integrations.socketio import socketio_warnings
-from greenworker.integrations.structlog import structlog_warnings
 from greenworker.isolation.modes import Modes
 from greenworker.isolation.saved_bars import check_saved_bars
 from greenworker.service.handover import CRASHED_VARIABLE, HANDOVER_VARIABLE, Handover
@@ -357,7 +356,6 @@ def _run(
         *start_notes(app, app.settings),
         *settings_warnings(settings),
         *library_warnings,
-        *structlog_warnings(),
         *_service_warnings(app, identity),
         *_unmatched_sections(app, identity),
     ):

@@ -119,7 +119,7 @@ class Mingle(ConsumerStep[Consumer]):
         self._checksum = consumer.parts.revocations.checksum()
         with self._connect(consumer) as connection:
             if not self._thread.stopping:
-                # False asks for checksums. Earlier releases would refuse a new argument, but ignore this value.
+                # False asks for checksums. Celery's workers ignore this value.
                 arguments = {"from_node": consumer.node.hostname, "revoked": False}
                 self._listen(consumer, connection, Broadcast("hello", arguments))
 

@@ -18,7 +18,7 @@ class Tally:
 
     runs: Mapping[str, int] = field(default_factory=dict)
     bad: Mapping[str, int] = field(default_factory=dict)
-    bursts: Mapping[str, int] | None = None  # of bad runs; 0.9.0 does not count them
+    bursts: Mapping[str, int] = field(default_factory=dict)  # of bad runs
     errors: Mapping[str, int] = field(default_factory=dict)  # the bad runs by their kind of error
     refused: int = 0
     caught: int = 0
@@ -134,7 +134,7 @@ class ErrorGroup:
 class NodeFacts:
     """A node. ``tasks`` has the busiest of its ``task_count`` names."""
 
-    setup: Setup | None = None  # since 0.9.0
+    setup: Setup | None = None
     slots: int = 0
     max_tasks_per_child: int | None = None
     file_limit: int = 0

@@ -52,7 +52,7 @@ class Losses:
         self.errors = _total(tally.errors for tally in tallies)
         self.bursts: Counter[str] = Counter()  # on the node with the most, because one outage hits them all
         for tally in tallies:
-            self.bursts |= Counter(tally.bad if tally.bursts is None else tally.bursts)
+            self.bursts |= Counter(tally.bursts)
         self.caught = sum(tally.caught for tally in tallies)
         self.for_customer = sum(tally.for_customer for tally in tallies)
         self.sign = next((tally.sign for tally in tallies if tally.sign), "")

@@ -182,7 +182,7 @@ def _limit_advice(found: Deployment, hosts: Hosts) -> tuple[str, Sections]:
     is_known = all(report.at_once is not None for report in hosts.reports)
     if is_known and not at_once:
         return ". No limit would help: the service also refuses with few calls at once", {}
-    has_refused_only_once = all(report.bursts is not None and report.bursts < MIN_BURSTS for report in hosts.reports)
+    has_refused_only_once = all(report.bursts < MIN_BURSTS for report in hosts.reports)
     if has_refused_only_once or not is_known:
         return f". {ONE_BURST}", {}
     limits: Sections = {header: max_running(int(HEADROOM * at_once))}

@@ -62,13 +62,8 @@ def _check_setup(role: str, url: str, health: ServerHealth) -> Iterator[Finding]
 
 
 def _check_schema(revision: int) -> Finding:
-    from greenworker.broker.postgresql import schema  # imported lazily: a supervisor does without kombu
-
     if not revision:
         return Finding(UNKNOWN, "schema", "There is no schema yet. The first worker or sender creates it")
-    if revision < schema.REVISION:
-        text = f"The schema has revision {revision} of {schema.REVISION}, and lacks the latest fixes"
-        return Finding(WARNING, "schema", text, schema.upgrade_advice(revision))
     return Finding(OK, "schema", f"The schema has revision {revision}")
 
 

@@ -105,7 +105,7 @@ def _check_oldest(node: str, name: str, task: TaskVitals, usual: float | None) -
     The run must be overdue, which ``level_of`` calls PROBLEM, and have lasted HANGING_FACTOR times ``usual``. The
     finding is only a warning, because this does not check whether the run keeps other tasks from starting.
     """
-    run = task.oldest or task.typical  # older workers describe only the latter
+    run = task.oldest or task.typical
     if level_of(task, run, usual) != PROBLEM or run.age < HANGING_FACTOR * (usual or 0.0):
         return
     text = f"The oldest of {task.running:,} run(s) of {name} on {node} has lasted {_describe(run, usual)}"

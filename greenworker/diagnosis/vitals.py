@@ -113,7 +113,7 @@ class Refusals:
     at_once: int | None = 0  # None if it is not known
     per_minute: float = 0.0
     is_occasional: bool = False
-    bursts: int | None = None  # 0.9.0 does not count them
+    bursts: int = 0  # of bad runs
 
 
 @record

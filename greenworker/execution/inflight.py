@@ -30,8 +30,8 @@ logger = logging.getLogger(__name__)
 
 # The states of an entry. Each attempt to report a lost task increments the state beyond STARTED.
 FREE, SESSION, ACK_SENT, ACK_STORED, STARTED = range(5)
-BODY_RETURNED = 254  # it has succeeded, but its links may be unsent. Up to 0.9.0, a worker logs it and drops it
-SUCCEEDED = 255  # only its result is still to be stored. Up to 0.8.0, a worker logs such an entry and drops it
+BODY_RETURNED = 254  # it has succeeded, but its links may be unsent
+SUCCEEDED = 255  # only its result is still to be stored
 
 MAX_MAPPED_EXPONENT = 12  # a block of up to 4 KiB is written whole once, and then reused without a system call
 _HEADER = struct.Struct("<BBII")  # state, log2 of the block's size, length and CRC of the data

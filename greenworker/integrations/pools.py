@@ -18,7 +18,7 @@ from typing import Any
 
 from greenworker.green.task_runs import reported_wait
 
-logger = logging.getLogger("greenworker.green.libraries.pools")  # the released name
+logger = logging.getLogger(__name__)
 
 REDIS_TIMEOUT = 20.0  # seconds; the default of redis-py's BlockingConnectionPool
 RETRY_DELAY = 0.01  # seconds

@@ -10,7 +10,7 @@ from typing import Any
 
 from greenworker.base.named_pool import AS_IN_CELERY
 
-logger = logging.getLogger("greenworker.green.aio.loops")  # the released name
+logger = logging.getLogger(__name__)
 
 
 def install(_threads: object) -> None:

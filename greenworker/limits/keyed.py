@@ -45,7 +45,7 @@ class KeyedLimit:
 
     @property
     def name(self) -> str:
-        """What its side queues have as their ``task``. Older workers must not take a timed one for ``max_running``."""
+        """What its side queues have as their ``task``. A timed one must not be taken for ``max_running``'s."""
         return f"{self.budget} {self.key.notation}" if self.is_timed else self.budget
 
     @property

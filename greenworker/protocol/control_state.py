@@ -55,10 +55,7 @@ class PersistedCommand:
 
     @property
     def is_task_control(self) -> bool:
-        """Whether it always applies to all nodes. These are stored and sent apart from the other commands.
-
-        Releases up to 0.3.0 do not know them, and ignore a whole list in which they find one.
-        """
+        """Whether it always applies to all nodes. These are stored and sent apart from the other commands."""
         return _PERSISTED[self.command][0] in (PAUSE, RUNNING)
 
     @classmethod

@@ -44,7 +44,7 @@ class PeriodCosts(NamedTuple):
     started_at: float  # when the process was first allowed to take tasks
     start: int  # of the period
     tasks: CostsByName
-    is_replacement: bool = False  # for a process that was recycled or has crashed; older versions do not store it
+    is_replacement: bool = False  # for a process that was recycled or has crashed
 
 
 def term(text: str) -> bytes:

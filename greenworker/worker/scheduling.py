@@ -22,7 +22,7 @@ from greenworker.settings.baseline import has_fixed_concurrency
 if TYPE_CHECKING:
     from greenworker.worker.controller import WorkController
 
-logger = logging.getLogger("greenworker.pool.paced")  # the released name, by which projects may filter these lines
+logger = logging.getLogger(__name__)
 
 MAX_CACHED_WEIGHTS = 1_000
 

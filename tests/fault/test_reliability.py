@@ -37,7 +37,7 @@ full = pytest.mark.full
 # The long forms of these have 50,000 tasks or more, 40 workers, or ten restarts of the broker.
 HUGE = {"many_tasks", "many_etas", "many_revokes", "idle_workers", "killed_broker"}
 # These start a RabbitMQ cluster, and may have to wait until the others have started theirs.
-ON_A_CLUSTER = {"lost_node", "lost_mailbox", "lost_lease", "lost_lease_in_upgrade"}
+ON_A_CLUSTER = {"lost_node", "lost_mailbox", "lost_lease"}
 # These take many seconds even in their short forms, and tests of the quick tier cover their parts.
 ONLY_FULL = {
     *("idle_workers", "many_revokes", "deadly_task_on_other_nodes"),

@@ -6,9 +6,6 @@ import configparser
 import re
 from importlib import metadata
 
-import pytest
-
-from scripts.lib.requirements import requirements
 from tests.support.worker import REPOSITORY
 
 
@@ -23,10 +20,3 @@ def test_redis_extra_covers_kombu_redis_requirements() -> None:
     kombus = names([line for line in metadata.requires("kombu") or [] if re.search(r"extra == .redis.$", line)])
     assert "redis" in kombus
     assert kombus <= ours
-
-
-@pytest.mark.parametrize("name", ["demo", "docs", "test-fast", "test", "test-full"])
-def test_released_extra_installs_the_dependency_group_of_its_name(name: str) -> None:
-    setup = configparser.ConfigParser()
-    setup.read(REPOSITORY / "setup.cfg")
-    assert set(setup["options.extras_require"][name].splitlines()) - {""} == set(requirements(name))

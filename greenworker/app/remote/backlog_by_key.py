@@ -95,7 +95,7 @@ def backlog_by_key(app: App, found: Survey, timeout: float) -> BacklogByKey:
     first = _first_messages(app, longest)
     ours = [name for name, node in found.nodes.items() if node.kind == GREENWORKER]
     replies = ask_some(app.control, "key_counts", {"side_queues": [side.name for side in longest]}, ours, timeout)
-    reports = [reply for reply in replies.values() if "error" not in reply]  # older nodes lack the command
+    reports = [reply for reply in replies.values() if "error" not in reply]
 
     rows = _held_in_workers(reports)
     labels = {}

@@ -33,8 +33,8 @@ def find_tasks(
 ) -> list[dict[str, Any]]:
     """Return the latest ``n`` entries of the nodes' ``task_history``, each with its ``node``, latest first.
 
-    With ``exact``, ``search`` must be the id. Celery's nodes and older versions have no history: they report only a
-    task that they hold, and only by its id.
+    With ``exact``, ``search`` must be the id. Celery's nodes have no history: they report only a task that they
+    hold, and only by its id.
     """
     ours = [name for name, node in nodes.items() if node.clock_offset is not None]
     replies = ask_some(
@@ -56,8 +56,8 @@ def search_nodes(
     ours = [name for name, node in nodes.items() if node.clock_offset is not None]
     replies = ask_some(control, "task_history", {"n": limit, "where": asdict(query)}, ours, timeout)
     found = _entries_of(replies)
-    # Celery's nodes, and those up to 0.6.0, have no such filters.
-    others = {name: node for name, node in nodes.items() if name not in ours or isinstance(replies.get(name), dict)}
+    # Celery's nodes have no such filters.
+    others = {name: node for name, node in nodes.items() if name not in ours}
     search = query.id or query.family or query.search
     unfiltered = find_tasks(control, others, search, n=limit, state=query.state or None, timeout=timeout)
     found += filter(query.matches, unfiltered)

@@ -245,7 +245,7 @@ class _Nodes:
             else:
                 reason = reply.get("error") if isinstance(reply, dict) else reply
                 if reason in UNKNOWN:
-                    reason = "it is a Celery worker or an older version"
+                    reason = "it is a Celery worker"
                 self.notes.append(f"{name} still holds its prefetched messages: {reason!s:.200}")
                 self.names = [each for each in self.names if each != name]
         return deleted

@@ -357,6 +357,5 @@ def _node_report(stats: Mapping[str, Any], overview: Mapping[str, Any], active_q
         overview.get("max_running", {}),
         overview.get("key_rates", {}),
         overview.get("prefetched", {}),
-        # 0.10.0 does not say which prefetched tasks it also reports as delayed. Assume all, so that none counts twice.
-        overview.get("rate_limited", overview.get("prefetched", {})),
+        overview.get("rate_limited", {}),
     )

@@ -154,12 +154,10 @@ def publish_locked(
     Publisher.publish, LimitStoreError, and AppError if there is no store for locks. For ``timeout``, see
     ``Client.outage_timeout``. With ``send=False``, only the locks are acquired, and the caller publishes.
     """
-    locking = [claim for outgoing in prepared if (claim := _claim_to_send(outgoing)) is not None]
-    if send and not locking:
+    claims = [claim for outgoing in prepared if (claim := _claim_to_send(outgoing)) is not None]
+    if send and not claims:
         outages.publish(app.publisher, prepared, timeout)
         return
-    duplicates.update(_legacy_duplicates(app, locking))
-    claims = [claim for claim in locking if claim.holder not in duplicates]
     limits, markers = app.limits, app.stale_locks.sending_markers(claims, timeout)
     try:
         # If this fails, some locks may still have been acquired: only the reply may be lost.
@@ -179,24 +177,6 @@ def publish_locked(
         if id_of(outgoing) in duplicates:
             name, equal = outgoing.envelope.headers["task"], duplicates[id_of(outgoing)]
             logger.info("Task %s[%s] not sent: an equal task is waiting or running: %s", name, id_of(outgoing), equal)
-
-
-def _legacy_duplicates(app: HasStores, locking: Sequence[PermitClaim]) -> dict[str, str]:
-    """Map a project's calls to equal tasks that hold a lock without a project name, as older versions take it.
-
-    Any project's worker may run those tasks.
-    """
-    legacy = [
-        replace(claim, name=name, permits=0)
-        for claim in locking
-        if (name := ":".join(claim.name.split(":")[:2])) != claim.name
-    ]
-    results = app.limits.acquire([replace(claim, holder="") for claim in legacy]) if legacy else []
-    conflicts = [LockConflict(claim, result) for claim, result in zip(legacy, results, strict=True) if result.holder]
-    stale = app.stale_locks.find_stale(conflicts) if conflicts else []
-    _release(app, [replace(each.claim, holder=each.result.holder) for each in stale])
-    stale_ids = {each.result.holder for each in stale}
-    return {each.claim.holder: each.result.holder for each in conflicts if each.result.holder not in stale_ids}
 
 
 def _take_over(app: HasStores, claims: Sequence[PermitClaim], results: list[ClaimResult]) -> list[ClaimResult]:

@@ -10,9 +10,8 @@ with the same ids and a header that marks them as possible duplicates.
 Each node adds an empty token when it connects, so there is always at least one. The active consumer receives all tokens
 and keeps the newest. A second queue holds a copy of the token, from which nodes without the lease read the progress.
 
-Both are quorum queues, so they outlive a node of the cluster. Earlier versions of greenworker declared them as classic
-queues, and the lease holder recreates those once all their consumers are upgraded. The names stay the same, so all
-versions always compete for one token.
+Both are quorum queues, so they outlive a node of the cluster. If they were stored as classic queues, the lease
+holder recreates them under the same names.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ YIELD_EVERY = 100  # messages written between yields to other greenlets
 COPY_READ_ATTEMPTS = 10  # before concluding that there is no copy; only one node can read it at a time
 COPY_RETRY_DELAY = 0.02  # seconds between attempts
 MAX_COPIES = 10  # a safeguard; outdated copies are acked, because a policy can make a full queue refuse new ones
-UPGRADED_EXPIRES_MS = 60_000
+TRIAL_EXPIRES_MS = 60_000
 
 
 @record
@@ -109,11 +108,11 @@ class AmqpBeatStore:
             QueueSpec(f"{name}.progress", type="quorum", arguments={"x-max-length": MAX_COPIES}, internal=True),
         )
         self._queue, self._copies = self._quorum_queues  # as they exist on the broker, once we have joined
-        # While either is classic, upgraded nodes also consume this empty queue, so that they can be counted.
-        self._upgraded = QueueSpec(
-            f"{name}.upgraded", type="quorum", arguments={"x-expires": UPGRADED_EXPIRES_MS}, internal=True
+        # This empty queue shows whether we may declare quorum queues, before we delete classic ones.
+        self._trial = QueueSpec(
+            f"{name}.upgraded", type="quorum", arguments={"x-expires": TRIAL_EXPIRES_MS}, internal=True
         )
-        self._counted = False  # whether we consume it
+        self._should_recreate = False
         self._cancelled = False  # whether the token's queue was deleted while we consumed it
         self._connection: AmqpConnection | None = None
         self._token_channel: Any = None  # the channel that tokens arrive on
@@ -130,7 +129,7 @@ class AmqpBeatStore:
             self._refresh()
             if self._tokens and self._in_doubt is not None:
                 self._roll_back(self._in_doubt)
-            if self._tokens and self._counted and self._consumers(self._upgraded) >= self._consumers(self._queue):
+            if self._tokens and self._should_recreate:
                 self._recreate_queues()
                 self._refresh()
             if self._tokens and time.monotonic() >= self._renew_at:
@@ -188,7 +187,7 @@ class AmqpBeatStore:
         connection, self._connection = self._connection, None
         self._token_channel = self._copy_channel = self._transactions = None
         self._tokens, self._token, self._renew_at, self._writes = [], Token(), 0.0, 0
-        self._counted = self._cancelled = False
+        self._should_recreate = self._cancelled = False
         if connection is not None:
             connection.close_nowait()
 
@@ -242,9 +241,7 @@ class AmqpBeatStore:
         self._token_channel = connection.channel()
         self._token_channel.basic_consume(self._queue.name, callback=self._on_token, on_cancel=self._on_cancel)
         outdated = "classic" in {self._queue.type, self._copies.type}
-        if outdated and _existing(connection, self._upgraded).type == "quorum":
-            self._token_channel.basic_consume(self._upgraded.name, callback=lambda message: None)
-            self._counted = True
+        self._should_recreate = outdated and _existing(connection, self._trial).type == "quorum"
         deadline = time.monotonic() + FIRST_TOKEN_TIMEOUT
         while not self._tokens and (left := deadline - time.monotonic()) > 0:
             try:

@@ -8,7 +8,7 @@ The topology is declared on first use. Celery's clients share it, so it must equ
 
 Two routes lead from the last exchange to the destination queue:
 
-* A binding of the queue, which Celery's clients and earlier versions of greenworker rely on. It is deleted with the
+* A binding of the queue, which Celery's clients rely on. It is deleted with the
   queue, and a Celery client that recreates the queue does not restore it. It also matches too much: the binding of
   ``high`` matches messages for ``mail.high``.
 * The queue's relay, which has neither problem. This is an internal queue whose messages expire immediately and are

@@ -168,7 +168,7 @@ class PostgresLimits:
         self._database.close()
 
     def _entry(self, entry: str) -> str:
-        """Return a side queue's entry as it is stored. It stays a list of three, which older versions parse too."""
+        """Return a side queue's entry as it is stored. That is a list of three."""
         if index_key(entry) != entry:
             origin, task, key = json.loads(entry)  # the key is short, and a project has only so many of the others
             entry = json.dumps([*(self._keep(name, index_key(name, 0), ANY_AGE) for name in (origin, task)), key])

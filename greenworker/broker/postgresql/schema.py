@@ -5,7 +5,7 @@ Rules:
 * A released script never changes. A revision adds functions under new names, so that earlier releases keep working.
 * A revision waits for no lock on a table, needs no new grants, and can be applied twice.
 * A database has the last revision whose functions all exist. Nothing else records that, so nothing can disagree.
-* The table ``version`` has the oldest revision whose clients may use the schema. 0.7.0 refuses any but 1.
+* The table ``version`` has the oldest revision whose clients may use the schema.
 """
 
 from __future__ import annotations
@@ -22,13 +22,6 @@ from greenworker.broker.postgresql.address import DEFAULT_SCHEMA, Address
 
 SCRIPTS = (("1-queues", "1-limits", "1-stores"), ("2-failover",))  # the files of each revision
 REVISION = len(SCRIPTS)
-# What a statement uses instead, in a database that lacks revision 2
-_FALLBACKS = {
-    "greenworker.message_id(id, ready_at)": "id",
-    "greenworker.publish_2(": "greenworker.publish(",
-    "greenworker.settle_2(": "greenworker.settle(",
-    "greenworker.settle_and_claim_2(": "greenworker.settle_and_claim(",
-}
 
 Execute = Callable[[str], list[tuple[Any, ...]]]
 
@@ -41,7 +34,6 @@ DO $$ BEGIN
     END IF;
 END $$;
 
--- Only greenworker 0.7.0 uses id.
 CREATE TABLE greenworker.version (version integer PRIMARY KEY, id text NOT NULL DEFAULT gen_random_uuid());
 """
 _END = "INSERT INTO greenworker.version SELECT 1 WHERE NOT EXISTS (SELECT FROM greenworker.version);\n"
@@ -67,11 +59,8 @@ class SchemaState:
         return self.revision == REVISION and self.has_version
 
 
-def qualified(statement: str, schema: str, revision: int = REVISION) -> str:
-    """Return a statement that was written for the default schema and the latest revision, for these."""
-    if revision < 2:
-        for new, old in _FALLBACKS.items():
-            statement = statement.replace(new, old)
+def qualified(statement: str, schema: str) -> str:
+    """Return a statement that was written for the default schema, for this one."""
     return statement if schema == DEFAULT_SCHEMA else statement.replace(f"{DEFAULT_SCHEMA}.", f'"{schema}".')
 
 
@@ -82,8 +71,10 @@ def script_from(revision: int, schema: str) -> str:
     return qualified("\n\n".join([*parts, _END]), schema)
 
 
-def upgrade_advice(revision: int) -> str:
-    return (
+def outdated(address: Address, revision: int, reason: str) -> LoginRefusedError:
+    """Return the error for a schema that has not been upgraded, for that ``reason``."""
+    return LoginRefusedError(
+        f"{address.name}: expected revision {REVISION} of the schema {address.schema}, got {revision} ({reason}); "
         "run greenworker migrate as a role that may create functions there, or give an administrator the output of: "
         f"greenworker migrate --sql --from-revision {revision}"
     )

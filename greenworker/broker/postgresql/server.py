@@ -67,7 +67,7 @@ _servers: dict[tuple[object, ...], Server] = {}
 
 
 class Server:
-    """Thread-safe. ``revision`` and ``has_pooler`` are known once it has connected."""
+    """Thread-safe. ``revision``, which is 0 without a schema, and ``has_pooler`` are known once it has connected."""
 
     def __init__(self, address: Address, connect_timeout: float) -> None:
         self.address = address
@@ -79,7 +79,6 @@ class Server:
         self.listener = Listener(functools.partial(self._login.connect, connect_timeout, CALL_TIMEOUT), address.schema)
         self.throttle = Throttle()
         self._connect_timeout = connect_timeout
-        self._may_upgrade = True
         self._refresh_at = time.monotonic() + REFRESH_INTERVAL
         self._pool = _new_pool()
         self._withheld_until: float | None = None  # monotonic; set while we hold one of the pool's permits back
@@ -196,8 +195,8 @@ class Server:
             self._withheld_until = None
             self._pool.release(None, usable=False)
 
-    def refresh(self, timeout: float) -> None:
-        """If that is due, renew the native thread's password, and see whether somebody has upgraded the schema."""
+    def refresh(self) -> None:
+        """If that is due, renew the native thread's password."""
         if time.monotonic() < self._refresh_at:
             return
         self._refresh_at = time.monotonic() + REFRESH_INTERVAL
@@ -205,9 +204,6 @@ class Server:
             self._login.renew()
         except BrokerError as exc:
             logger.warning("Cannot get a password for new connections: %s", exc)
-        if self.revision < schema.REVISION:
-            with self.connection(timeout) as connection:
-                self._ensure_schema(connection, timeout)
 
     def call_blocking(self, statement: str, *parameters: Any) -> None:
         """Run a statement from a native thread. If that fails, the next call reconnects."""
@@ -270,30 +266,23 @@ class Server:
     def _ensure_schema(self, connection: Connection, timeout: float) -> None:
         address = self.address
         state = schema.read_state(lambda text: connection.execute(text, (), timeout), address)
-        if state.is_current or not SchemaChanges.are_allowed or (state.revision and not self._may_upgrade):
-            if state.revision > self.revision:
-                logger.info("%s: the schema %s now has revision %d", address.name, address.schema, state.revision)
+        if state.is_current or not SchemaChanges.are_allowed:
+            if 0 < state.revision < schema.REVISION:
+                raise schema.outdated(address, state.revision, "this command changes no schema")
             self.revision = state.revision
             return
         try:
             _migrate(connection, address)
-            self.revision = schema.REVISION
-            logger.info("%s: the schema %s now has revision %d", address.name, address.schema, self.revision)
         except BrokerError as exc:
             if not state.revision or not connection.is_usable:
                 raise
-            connection.run_script("ROLLBACK", timeout)
-            self.revision = state.revision
-            self._may_upgrade = False
-            logger.warning(
-                "%s: the schema %s stays at revision %d of %d (%s). It works, without the latest fixes; %s",
-                address.name,
-                address.schema,
-                state.revision,
-                schema.REVISION,
-                str(exc).removeprefix(f"{address.name}: ").partition(";")[0],
-                schema.upgrade_advice(state.revision),
-            )
+            if state.revision < schema.REVISION:
+                reason = str(exc).removeprefix(f"{address.name}: ").partition(";")[0]
+                raise schema.outdated(address, state.revision, reason) from exc
+            connection.run_script("ROLLBACK", timeout)  # it only lacks the row of its version
+        else:
+            logger.info("%s: the schema %s now has revision %d", address.name, address.schema, schema.REVISION)
+        self.revision = schema.REVISION
 
 
 def _commits_wait(connection: Connection, seconds: float, timeout: float) -> bool:
@@ -381,9 +370,7 @@ class Database:
                     if _READS_TABLE.match(statement):
                         return []  # to a command that only looks, a missing schema is an empty one
                     self._require_schema()
-                return connection.execute(
-                    schema.qualified(statement, self.address.schema, server.revision), values, timeout
-                )
+                return connection.execute(schema.qualified(statement, self.address.schema), values, timeout)
         except BrokerError as exc:
             if timeout >= POOLER_TIMEOUT:  # a shorter call, such as a notification, is given up anyway
                 server.check_deadlock(exc)

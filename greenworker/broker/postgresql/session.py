@@ -112,7 +112,7 @@ class PostgresSession:
         if now < self.run_at:
             return
         self._server.close_blocking()
-        self._server.refresh(self.timeout)
+        self._server.refresh()
         self._consumed = TextArray(consumed)
         self.watch.keep_only(consumed)
         rows = self._database.call(_MAINTAIN, self.id, self._consumed, self._identity, timeout=self.timeout)

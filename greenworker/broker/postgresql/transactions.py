@@ -32,8 +32,8 @@ from greenworker.protocol.locks import LOCK_HEADER
 
 _ROUTE = "SELECT greenworker.route($1)"
 
-# By the driver's connection: the schemas that it is known to reach, with their revisions
-_checked: weakref.WeakKeyDictionary[Any, dict[Address, int]] = weakref.WeakKeyDictionary()
+# By the driver's connection: the schemas that it is known to reach
+_checked: weakref.WeakKeyDictionary[Any, set[Address]] = weakref.WeakKeyDictionary()
 
 
 def joined(database: Database) -> Transaction | None:
@@ -91,13 +91,16 @@ class Transaction:
 
     def call(self, statement: str, *parameters: Any) -> list[Row]:
         """Like ``Database.call``."""
-        revisions = in_calling_thread(self._known_revisions)
+        checked = in_calling_thread(self._checked_addresses)
         address = self._database.address
-        if address not in revisions:
+        if address not in checked:
             # The check needs our own connection, and a pooler may have none left.
-            is_broker = self._caller.is_broker or self._database.shared.may_share_pooler(self._caller.connection)
-            revisions[address] = self._ensure_schema() if is_broker else self._check_database()
-        return self._execute(schema.qualified(statement, self._schema, revisions[address]), parameters)
+            if self._caller.is_broker or self._database.shared.may_share_pooler(self._caller.connection):
+                self._ensure_schema()
+            else:
+                self._check_database()
+            checked.add(address)
+        return self._execute(schema.qualified(statement, self._schema), parameters)
 
     def _notify_on_commit(self, queues: set[str], throttle: Throttle) -> None:
         connection = self._caller.connection
@@ -110,7 +113,7 @@ class Transaction:
         if queues:
             self._execute(NOTIFY, (self._schema, payload_of(queues)))
 
-    def _known_revisions(self) -> dict[Address, int]:
+    def _checked_addresses(self) -> set[Address]:
         connection = self._caller.connection
         if inspect.iscoroutinefunction(getattr(connection, "commit", None) or getattr(connection, "execute", None)):
             raise AppError(
@@ -118,18 +121,16 @@ class Transaction:
                 "asynchronous; send the task after the commit, or use a synchronous connection in a thread"
             )
         with closing(connection.cursor()) as cursor:
-            return _checked.setdefault(cursor.connection, {})
+            return _checked.setdefault(cursor.connection, set())
 
-    def _ensure_schema(self) -> int:
-        """Return the schema's revision. Workers upgrade it, so that a web process needs no second connection."""
-        if revision := schema.read_state(self._execute, self._database.address).revision:
-            return revision
-        with closing(self._database.copy()) as own:
-            own.connect()
-            return own.server.revision
+    def _ensure_schema(self) -> None:
+        """Ask on the caller's connection first, so that a web process needs no second one."""
+        if schema.read_state(self._execute, self._database.address).revision < schema.REVISION:
+            with closing(self._database.copy()) as own:
+                own.connect()
 
-    def _check_database(self) -> int:
-        """Return the revision, if the connection leads to the broker's database. No worker would look in another."""
+    def _check_database(self) -> None:
+        """Check that the connection leads to the broker's database. No worker would look in another."""
         server = self._database.server
         [(identity,)] = self._execute(f"SELECT {IDENTITY}")
         if identity != server.identity and identity != self._database.value(f"SELECT {IDENTITY}"):
@@ -138,7 +139,8 @@ class Transaction:
                 "connection leads to another; use the same database for both, or send the task after the commit"
             )
         server.identity = identity
-        return server.revision if server.revision == schema.REVISION else self._ensure_schema()
+        if not server.revision:
+            self._ensure_schema()
 
     def _execute(self, statement: str, parameters: Sequence[Any] = ()) -> list[Row]:
         return in_calling_thread(self._execute_here, statement, parameters)

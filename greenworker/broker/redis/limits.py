@@ -14,7 +14,7 @@ Keys, after the prefix ``greenworker:``:
 
 If Redis is not the broker, it may hold the limits of several brokers. The first of them, named in the key ``broker``,
 uses the keys above. Each other one prefixes them with a digest of its name, and tracks in ``adopted:DIGEST`` which side
-queues it has copied from the unprefixed list, where its workers of older versions still register them.
+queues it has copied from the unprefixed list, which may have stored entries of all brokers.
 """
 
 from __future__ import annotations

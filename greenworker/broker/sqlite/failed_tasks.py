@@ -1,7 +1,7 @@
 """Keeps failed tasks in the queue file, as expiring messages of queues that are never declared.
 
-The schema is unchanged, so older workers can use the file, and delete these messages when they expire. A row's
-``priority`` holds its size: that column is in an index, so adding up the sizes reads no body.
+They need no table of their own, and are deleted like other messages when they expire. A row's ``priority``
+holds its size: that column is in an index, so adding up the sizes reads no body.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Groups and chords in the SQLite result store.
 
-Their tables are created on first use and leave the schema's version alone, so earlier releases still open the file.
+Their tables are created on first use, and leave the schema's version alone.
 """
 
 from __future__ import annotations

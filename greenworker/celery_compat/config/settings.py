@@ -357,7 +357,7 @@ def _add_servers(merged: _Merged, project: Any, celery: Any) -> None:
     if merged.is_unset("results", "url"):
         merged.put("results", "url", servers.results_url(celery), CELERY_DEFAULT)
     prefix = (celery.conf.result_backend_transport_options or {}).get("global_keyprefix") or ""
-    # Only a hash tag is needed. Other prefixes would move the keys of shared limits away from earlier versions'.
+    # Only a hash tag is needed. Other prefixes would move the keys of shared limits away from the stored ones.
     if "{" in prefix and merged.is_unset("results", "global_keyprefix"):
         merged.put("results", "global_keyprefix", prefix, from_project("result_backend_transport_options"))
     for (section, key), names in _SOURCES.items():

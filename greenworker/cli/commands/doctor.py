@@ -163,7 +163,7 @@ def _check_replies(app: App, survey: Survey, found: Deployment, timeout: float) 
         )
         yield Finding(PROBLEM, "workers", deployment.no_workers(app, survey, timeout), fix)
     if others := survey.nodes.keys() - found.facts.keys():
-        text = f"Not checked, because they run Celery or an older version, or are too busy: {listing(others)}"
+        text = f"Not checked, because they run Celery or are too busy: {listing(others)}"
         yield Finding(UNKNOWN, "workers", text)
     yield Finding(OK, "scope", deployment.describe_scope(survey))
 

@@ -10,7 +10,7 @@ from greenworker.broker.postgresql import schema
 from greenworker.broker.postgresql.address import DEFAULT_SCHEMA, parse_address
 from greenworker.broker.postgresql.driver import PostgresDriver
 from greenworker.cli.project import SHOWN, client_app
-from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, UsageError
+from greenworker.errors import EXIT_OK, UsageError
 from greenworker.settings.command_line import add_arguments
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask_url
@@ -69,8 +69,6 @@ def run(namespace: argparse.Namespace) -> int:
     for driver in drivers.values():
         with closing(driver.database()) as database:
             database.connect()
-            if database.server.revision < schema.REVISION:
-                return EXIT_UNAVAILABLE  # the reason has been logged
         print(f"The schema {driver.address.schema} of {driver.address.name} has version 1, revision {schema.REVISION}.")
     return EXIT_OK
 

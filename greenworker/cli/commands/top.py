@@ -215,7 +215,7 @@ def _ask(control: Control, namespace: argparse.Namespace) -> Usage:
     for reply in replies.values():
         for name, costs in reply["tasks"].items():
             rates[name] += costs["runs"] / reply["seconds"]  # each node's figures cover a different time
-    in_children = {name for reply in replies.values() for name in reply.get("in_children", ())}  # 0.8.0 does not say
+    in_children = {name for reply in replies.values() for name in reply.get("in_children", ())}
     tasks = summarize_costs(reply["tasks"] for reply in replies.values())
     return Usage(sorted(replies), tasks, rates, in_children, _host_waits(replies.values()))
 

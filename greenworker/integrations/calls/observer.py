@@ -36,7 +36,7 @@ from greenworker.base.retry_after import parse_retry_after
 from greenworker.base.stopwatch import current_stopwatch
 from greenworker.limits.hosts import ascii_name
 
-logger = logging.getLogger("greenworker.execution.observer")  # the released name
+logger = logging.getLogger(__name__)
 
 STREAMED_TYPES = ("text/event-stream", "application/x-ndjson", "application/vnd.amazon.eventstream")
 CLIENT_ERRORS = frozenset({401, 402, 404, 405, 410})  # not 400 or 403, with which AWS and Google also throttle

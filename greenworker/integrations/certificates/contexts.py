@@ -26,7 +26,7 @@ from greenworker.integrations.certificates.bundles import split_bundle
 from greenworker.integrations.certificates.directories import Directory, is_plain_capath, load_locations, remove_unused
 from greenworker.integrations.drivers.threads import DriverThreads
 
-logger = logging.getLogger("greenworker.green.roots.contexts")  # the released name
+logger = logging.getLogger(__name__)
 
 # An attribute of a context: its Directory, None if it loads as usual, and absent while it has loaded nothing.
 FIRST_SOURCE = "_greenworker_first_source"

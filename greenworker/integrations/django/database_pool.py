@@ -46,7 +46,7 @@ from greenworker.integrations.django.permits import ENDED_TASKS, Borrower, Local
 from greenworker.integrations.django.sessions import POOLER_QUEUED_AFTER, IdleSessions
 from greenworker.integrations.pools import PoolState
 
-logger = logging.getLogger("greenworker.middleware.database_pool")  # Users' logging settings rely on this name.
+logger = logging.getLogger(__name__)
 
 # These extra permits are enough for the threads of one task's ThreadPoolExecutor. With the default limit, the total
 # still stays below PostgreSQL's default of 100 connections.

@@ -19,7 +19,7 @@ from greenworker.green.cpu_wait import SATURATED, busy_time
 from greenworker.integrations.django.database_limits import idle_in_own_pool
 from greenworker.integrations.django.database_pool import DatabasePool
 
-logger = logging.getLogger("greenworker.middleware.database_servers")  # Users' logging settings rely on this name.
+logger = logging.getLogger(__name__)
 
 # The limit rises by only this many connections at a time, because other workers may see the same free ones.
 STEP = 4

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 else:
     DatabaseWrapper = object
 
-logger = logging.getLogger("greenworker.middleware.django_connections")  # Users' logging settings rely on this name.
+logger = logging.getLogger(__name__)
 
 CHILD_RETRY_DELAY = 0.5  # seconds; the server starts a process for each attempt
 SHARING_IS_OFF = "share_database_connections = no"  # why an UnsharedConnection keeps its session

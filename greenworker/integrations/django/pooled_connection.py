@@ -51,7 +51,7 @@ from greenworker.integrations.django.touches import (
 )
 from greenworker.integrations.psycopg import cancel_query
 
-logger = logging.getLogger("greenworker.middleware.django_connections")  # Users' logging settings rely on this name.
+logger = logging.getLogger(__name__)
 
 POLL_AFTER = 0.002  # seconds of idleness after which we check whether the server has closed a session's socket
 PING_AFTER = 1.0  # seconds of idleness after which a session is tested with a query before it is used

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 from weakref import WeakValueDictionary
 
-logger = logging.getLogger("greenworker.middleware.release")  # Users' logging settings rely on this name.
+logger = logging.getLogger(__name__)
 
 
 def uses_django() -> bool:

@@ -17,7 +17,7 @@ from typing import Any
 
 from greenworker.green.base import Backend
 
-logger = logging.getLogger("greenworker.middleware.database_pool")  # Users' logging settings rely on this name.
+logger = logging.getLogger(__name__)
 
 MAX_AGE = 600.0  # seconds after which a session is replaced, so that it follows a changed DNS name
 POOLER_MAX_AGE = 2.0  # the same behind a pooler, whose other clients may have to wait that long for a busy worker

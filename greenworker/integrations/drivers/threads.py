@@ -28,7 +28,7 @@ from greenworker.green.base import Backend, HubCaller
 from greenworker.green.hub_process import HUB_PROCESS
 from greenworker.integrations.drivers.transactions import TransactionOwner
 
-logger = logging.getLogger("greenworker.green.libraries.threads")  # the released name
+logger = logging.getLogger(__name__)
 
 IDLE_TIMEOUT = 60.0  # seconds after which an unused thread exits
 CANCEL_TIMEOUT = 2.0  # seconds for each step of ending an interrupted call

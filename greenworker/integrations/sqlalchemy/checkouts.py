@@ -31,7 +31,7 @@ from greenworker.integrations.sqlalchemy.async_pools import skip_first_connect_l
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers, track_users
 from greenworker.integrations.sqlalchemy.turns import take_turns_with_sessions
 
-logger = logging.getLogger("greenworker.green.libraries.checkouts")  # the released name
+logger = logging.getLogger(__name__)
 
 IS_LENT = "greenworker_is_lent"  # a key in the ``record_info`` of a spare connection
 THREAD_SCOPES = ("get_ident", "getcurrent", "current_thread")  # the names of scope functions

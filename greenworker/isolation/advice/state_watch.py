@@ -16,7 +16,7 @@ from greenworker.sharing.sessions import check_session
 from greenworker.sharing.source import ProjectCode
 from greenworker.sharing.tracers import MONITORING, Watch, thread_waits
 
-logger = logging.getLogger("greenworker.isolation.state_watch")  # the released name
+logger = logging.getLogger(__name__)
 
 
 class WorkerWatch(Middleware):

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from greenworker.base.tree_memory import TreeMemory
 from greenworker.base.units import MIB
 
-logger = logging.getLogger("greenworker.isolation.allowance")  # the released name
+logger = logging.getLogger(__name__)
 
 TARGET = 0.9  # of the budget
 GROWTH_FACTOR = 2

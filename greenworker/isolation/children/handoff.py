@@ -14,7 +14,7 @@ from greenworker.isolation.children.channel import Packed
 from greenworker.protocol.serialization import decode, encode
 from greenworker.results.store import MAX_RESULT_DEPTH
 
-logger = logging.getLogger("greenworker.isolation.handoff")  # the released name
+logger = logging.getLogger(__name__)
 
 START_TIMEOUT = 60.0  # seconds for worker_process_init
 FLUSH_TIMEOUT = 10.0  # seconds for the states that a task has stored with ``update_state``

@@ -45,7 +45,7 @@ from greenworker.isolation.children.fork_server import ForkServer, kill_group
 from greenworker.isolation.children.handoff import Handoff, handoff_failure
 from greenworker.isolation.children.overhead import Overhead
 
-logger = logging.getLogger("greenworker.isolation.children")  # the released name
+logger = logging.getLogger(__name__)
 
 # All in seconds
 KILL_DELAY = 1.0

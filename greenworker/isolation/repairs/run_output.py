@@ -27,7 +27,7 @@ from typing import Any
 from greenworker.execution.request import Request, current_request, running_request
 from greenworker.service.logs import TaskFilter
 
-logger = logging.getLogger("greenworker.isolation.run_output")  # the released name
+logger = logging.getLogger(__name__)
 
 MAX_MISSED_RECORDS = 10_000  # for each handler; the handlers of one logger hold the same objects
 CREATOR = "greenworker_creator"  # the key of a task's id in a handler's ``__dict__``

@@ -357,19 +357,10 @@ METRICS = (
     ),
     MetricRow("greenworker_queue_messages", "gauge", "Messages waiting in the queue.", ("queue",), _backlog("depths")),
     MetricRow(
-        "greenworker_queue_demand",
-        "gauge",
-        "The work that more workers could share: the queue's messages, and its prefetched, running and due tasks on "
-        "all nodes. Tasks that are paused or wait for a cluster-wide limit do not count. The other nodes' tasks are "
-        "counted only about once a minute, so autoscalers should add up the next two metrics instead.",
-        ("queue",),
-        _backlog("demand"),
-        needs_nodes=True,
-    ),
-    MetricRow(
         "greenworker_queue_demand_on_broker",
         "gauge",
-        "The part of the demand that no worker holds.",
+        "The part of the demand that no worker holds. The demand is the work that more workers could share: a queue's "
+        "messages, and its prefetched, running and due tasks, unless they are paused or wait for a cluster-wide limit.",
         ("queue",),
         _backlog("demand_on_broker"),
     ),

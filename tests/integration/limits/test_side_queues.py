@@ -149,7 +149,7 @@ def test_resumed_tasks_are_demand_for_a_queue_without_workers(scene: LimitedScen
 
     def has_demand(count: int) -> bool:
         with urlopen(f"{url}/metrics", timeout=20) as response:
-            return f'greenworker_queue_demand{{queue="celery"}} {count}.0\n' in response.read().decode()
+            return f'greenworker_queue_demand_on_broker{{queue="celery"}} {count}.0\n' in response.read().decode()
 
     wait_until(lambda: has_demand(0), 40.0)
     scene.control("resume_task", PATTERN)

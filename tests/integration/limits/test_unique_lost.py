@@ -10,8 +10,6 @@ from typing import Any
 
 import pytest
 
-from greenworker import App
-from greenworker.app.project import Checkout, Project
 from greenworker.app.remote.broadcast import Broadcast, send_command
 from greenworker.app.send import stale_locks
 from greenworker.app.send.unique import add_lock, publish_locked
@@ -156,19 +154,6 @@ def test_a_killed_sender_loses_its_lock(scene: LimitScene, monkeypatch: pytest.M
         killed.setattr(scene.app.limits, "release", lambda places: None)
         once.delay("a")
     wait_until(lambda: not once.delay("a").duplicate, 5.0, "its marker has expired")
-
-
-@pytest.mark.parametrize("scene", ["sqlite"], indirect=True)
-def test_lock_without_project_applies_to_all_projects(scene: LimitScene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Earlier versions took such locks on the broker that the projects of a machine share."""
-    once = scene.app.tasks["limits.once"]
-    first = once.delay("a")
-    monkeypatch.setattr(App, "project", Project(Checkout.of(__file__), scene.app.tasks))
-    assert once.delay("a").id == first.id
-    purged_by_others(scene, 1)
-    again = once.delay("a")
-    assert not again.duplicate
-    assert once.delay("a").id == again.id
 
 
 @pytest.mark.parametrize("scene", ["sqlite", "redis"], indirect=True)

@@ -22,6 +22,7 @@ from greenworker.settings.command_line import WORDS
 from greenworker.settings.table import find_row
 from tests.conftest import new_broker_url
 from tests.support.repository.manual import REPOSITORY, Reader, blocks
+from tests.support.repository.released import RELEASES, files_of, released
 from tests.support.servers.rabbitmq import free_port
 
 PAGES = [REPOSITORY / "README.md", REPOSITORY / "CONTRIBUTING.md", *sorted((REPOSITORY / "docs").rglob("*.md"))]
@@ -56,7 +57,18 @@ def web_url() -> Iterator[str]:
 @pytest.mark.quick_cases("getting-started/first-tasks", "getting-started/from-celery")
 @pytest.mark.parametrize("page", WITH_CODE, ids=page_id)
 def test_examples_on_page_run(page: Path, tmp_path: Path, web_url: str, request: pytest.FixtureRequest) -> None:
-    """They run in a copy of the repository, in a copy of ``examples`` if the page says so, or in an empty folder."""
+    follow(page, REPOSITORY, tmp_path, web_url, request)
+
+
+@pytest.mark.packages
+@pytest.mark.parametrize("name", [name for name in files_of(RELEASES[-1], "README.md", "docs") if name.endswith(".md")])
+def test_examples_of_the_last_release_run(name: str, tmp_path: Path, web_url: str, request) -> None:
+    root = released(RELEASES[-1], tmp_path, "README.md", "docs", "examples")
+    follow(root / name, root, tmp_path, web_url, request)
+
+
+def follow(page: Path, root: Path, tmp_path: Path, web_url: str, request: pytest.FixtureRequest) -> None:
+    """Run them in a copy of the repository, in a copy of ``examples`` if the page says so, or in an empty folder."""
 
     @functools.cache
     def url_of(kind: str) -> str:
@@ -65,10 +77,10 @@ def test_examples_on_page_run(page: Path, tmp_path: Path, web_url: str, request:
 
     with tempfile.TemporaryDirectory(prefix="shop-") as name:  # long paths would not fit in terminal tables
         folder = Path(name)
-        if page.parent == REPOSITORY:
-            shutil.copytree(REPOSITORY / "examples", folder / "examples")
+        if page.parent == root:
+            shutil.copytree(root / "examples", folder / "examples")
         elif "in the folder `examples`" in page.read_text():
-            shutil.copytree(REPOSITORY / "examples", folder, dirs_exist_ok=True)
+            shutil.copytree(root / "examples", folder, dirs_exist_ok=True)
         Reader(folder, url_of).follow(page)
 
 

@@ -18,7 +18,7 @@ from greenworker.cli.main import run
 from tests.support.celery_compat.celery_worker import CeleryWorker
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.repository.released import released
+from tests.support.repository.released import RELEASES, released
 from tests.support.scene import BROKERS, OpenScene, Scene
 from tests.support.scheduling.project import lines
 from tests.support.servers.redis_server import RedisServer, client
@@ -30,7 +30,6 @@ SEARCHING = ("redis", "sqlite", "postgresql")
 BACKLOG = 300
 CHILDREN = 2  # of each process
 MAX_WAITING = 12  # messages in a process; Celery has eight
-HOARDING_RELEASE = "0.10.0"  # the last one whose workers take a backlog to look past it
 
 # With a number of children, the counts do not depend on the cores. With auto, green tasks have slots besides.
 STYLES = {
@@ -217,7 +216,7 @@ def test_idle_workers_share_a_burst(open_scene: OpenScene, broker: str, style: s
 @pytest.mark.parametrize("broker", [*BROKERS, "quorum"])
 def test_a_rolling_upgrade_in_a_backlog_loses_and_repeats_nothing(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker)
-    old = start(scene, "old", release=HOARDING_RELEASE)
+    old = start(scene, "old", release=RELEASES[-1])
     start(scene, "new")
     ids = scene.send("export", 0.3, count=120)
     mails = []
@@ -272,10 +271,8 @@ def test_the_numbers_include_what_the_workers_hold(open_scene: OpenScene, capsys
         return bool(re.search(rf"celery\W+{len(ids) - 2 * CHILDREN}\b", capsys.readouterr().out))
 
     wait_until(lambda: demand() == len(ids), 60, state=demand)
-    assert scrape("/metrics?nodes=no", "greenworker_queue_demand") == []
     assert scrape("/metrics?nodes=no", "greenworker_queue_consumers") == [1, 1]  # neither has asked the other
     wait_until(shows_all_waiting, 30)
-    wait_until(lambda: max(scrape("/metrics", "greenworker_queue_demand"), default=0) == len(ids), 90)
 
 
 def test_a_rate_limited_task_in_a_worker_is_counted_once(open_scene: OpenScene, capsys) -> None:

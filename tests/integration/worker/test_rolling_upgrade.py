@@ -56,8 +56,7 @@ def start(
     The old one is ``release``, or this version if that is empty.
     """
     environ = install(scene, kind, release if version == "old" else "")
-    if release != "0.8.0" or version == "new":  # in 0.8.0, every task begins green, and there is no such setting
-        environ["GREENWORKER_TASK_BEGINS_GREEN"] = str(begins_green)
+    environ["GREENWORKER_TASK_BEGINS_GREEN"] = str(begins_green)
     [worker] = scene.start(version, environ=environ, **sections)
     return worker
 
@@ -187,19 +186,6 @@ def test_two_workers_are_upgraded_and_rolled_back_under_traffic(broker: str, ope
     assert (scene.waiting(), scene.parked(), scene.held(), failed_ids(scene)) == (0, 0, 0, set())
 
 
-def test_queues_counts_the_rate_limited_tasks_of_an_old_worker_once(open_scene: OpenScene) -> None:
-    scene = open_scene("rabbitmq", app="shop:app", results="redis", **{"limit shop.plain": {"rate_limit": "1/h"}})
-    ids = scene.send("shop.plain", count=20)
-    start(scene, "old", "celery", release="0.10.0")
-    wait_until(lambda: scene.ids("end") and scene.waiting() < len(ids) - 1, what="the worker to hold some tasks")
-
-    def count_unstarted() -> int:
-        found = json.loads(command(scene, "queues", "--json"))
-        return found["queues"]["celery"]["depth"] + found["queues"]["celery"]["prefetched"] + found["delayed"]
-
-    wait_until(lambda: count_unstarted() == len(ids) - 1, 30, state=count_unstarted)
-
-
 @pytest.mark.parametrize("broker", BROKERS)
 def test_tasks_resume_at_their_checkpoints_after_an_upgrade_and_a_rollback(broker: str, open_scene: OpenScene) -> None:
     scene = open_scene(broker, app="shop:app", results=True if broker in SQL_BROKERS else "redis", **SECTIONS)
@@ -227,11 +213,10 @@ def test_tasks_resume_at_their_checkpoints_after_an_upgrade_and_a_rollback(broke
 
 @pytest.mark.parametrize("broker", BROKERS)
 @pytest.mark.parametrize("kind", ["celery", "own"])
-@pytest.mark.parametrize("release", ["0.8.0", ""], ids=["0.8.0", "restart"])
+@pytest.mark.parametrize("release", [RELEASES[-1], ""], ids=["upgrade", "restart"])
 def test_debounced_calls_run_once_across_an_upgrade(
     release: str, kind: str, broker: str, open_scene: OpenScene
 ) -> None:
-    """A worker of 0.9.0 returns these calls without a mark, so its successor runs them before their time."""
     limit = {"limit shop.debounced*": {"debounce": f"{DEBOUNCE}s per argument account"}}
     scene = open_scene(broker, app="shop:app", results="redis", **SECTIONS, **limit)
 

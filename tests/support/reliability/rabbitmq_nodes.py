@@ -15,17 +15,15 @@ import pytest
 
 from greenworker.errors import BrokerError, PublishError, RefusedError
 from tests.support import speed
-from tests.support.beat import LEADS, BeatNode, is_whole, take_ids
+from tests.support.beat import BeatNode, take_ids
 from tests.support.celery_compat.event_receiver import EventReceiver
 from tests.support.polling import wait_until
 from tests.support.reliability.trial import Figures, Trial, now
-from tests.support.repository.released import released
 from tests.support.scene import Scene, amqp_channel, node
 from tests.support.servers.rabbitmq_cluster import FAULTS, RabbitCluster
 
 LEASE_QUEUE = "greenworker.beat.shop"
 SENT = "sent tick:"
-CLASSIC_LEASE_RELEASES = ("0.1.0", "0.2.0")  # these keep the lease in classic queues
 
 
 @contextmanager
@@ -145,17 +143,16 @@ def _is_locked(url: str, queue: str) -> bool:
 # --- periodic tasks
 
 
-def _beat(stack: ExitStack, folder: Path, name: str, urls: str, release: str | None = None) -> BeatNode:
-    """Start a beat process with a task for every second. ``release`` is an earlier version."""
+def _beat(stack: ExitStack, folder: Path, name: str, urls: str) -> BeatNode:
+    """Start a beat process with a task for every second."""
     ini = {
         "worker": {"app": "shop:app"},
         "broker": {"url": urls},
         "queue celery": {"type": "quorum"},
         "beat tick": {"task": "shop.tick", "schedule": "every 1s"},
     }
-    environ = {"PYTHONPATH": f"{released(release, folder)}:{folder}"} if release else {}
     files = {"shop.py": "from greenworker import App\napp = App('shop')\n"}
-    beat = BeatNode(folder, ini=ini, files=files, environ=environ, name=name)
+    beat = BeatNode(folder, ini=ini, files=files, name=name)
     stack.callback(beat.kill)
     return beat.start()
 
@@ -207,42 +204,3 @@ def lost_lease(trial: Trial) -> Figures:
             _wait_for_ticks(beats, 3)
             _assert_none_doubled(url, beats)
         return figures
-
-
-def lost_lease_in_upgrade(trial: Trial) -> Figures:
-    with ExitStack() as stack:
-        if not trial.long:
-            url = trial.new_url()
-            old = _beat(stack, trial.folder, "old", url, CLASSIC_LEASE_RELEASES[-1])
-            new = _beat(stack, trial.folder, "new", url)
-            _wait_for_ticks([old], 1)
-            assert old.stop() == 0
-            _wait_for_ticks([new], 1)
-            assert _queue_types(trial, url) == {"quorum"}
-            assert new.stop() == 0
-            assert is_whole(take_ids(url))
-            return {}
-        cluster = stack.enter_context(_cluster(trial))
-        for release, fault in zip(CLASSIC_LEASE_RELEASES, ("killed", "frozen"), strict=True):
-            url = trial.new_url()
-            versions = (release, None, None, release)
-            beats = [
-                _beat(stack, trial.folder, f"{release}{n}", cluster.failover_list(url, min(n, 2)), version)
-                for n, version in enumerate(versions)
-            ]
-            assert beats[0].stop() == 0
-            beats[1].wait_for_line(LEADS)
-            _wait_for_ticks(beats, 5)
-            assert _queue_types(trial, url) == {"classic"}, "an earlier version still uses them"
-            with cluster.without_first_node(fault):
-                beats[1].wait_for_line("Beat cannot send", 60.0)
-            _wait_for_ticks(beats, 3)
-            assert beats[3].stop() == 0
-            wait_until(lambda url=url: _queue_types(trial, url) == {"quorum"}, what="the queues are replaced")
-            # Going back: the earlier version shares the new queues.
-            beats.append(_beat(stack, trial.folder, f"{release}back", cluster.failover_list(url, 1), release))
-            _wait_for_ticks(beats, 2)
-            assert beats[1].stop() == beats[2].stop() == 0
-            _wait_for_ticks(beats[-1:], 3)
-            _assert_none_doubled(url, beats)
-        return {}

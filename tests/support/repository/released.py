@@ -25,6 +25,12 @@ COMMITS = {
 RELEASES = tuple(COMMITS)  # oldest first
 
 
+def files_of(version: str, *paths: str) -> list[str]:
+    """Return the files below ``paths`` in that version, or none without its history."""
+    command = ["git", "-C", str(REPOSITORY), "ls-tree", "-r", "--name-only", COMMITS[version], *paths]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stdout.splitlines()
+
+
 def released(version: str, folder: Path, *more: str) -> Path:
     """Unpack that version of the package, and return the folder for PYTHONPATH. Skip without its history.
 

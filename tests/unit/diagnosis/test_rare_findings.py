@@ -45,10 +45,9 @@ def test_deployment(state, expected):
     assert texts(check_deployment(read(Deployment, state)))[-1] == expected
 
 
-@pytest.mark.parametrize(("revision", "expected"), [(0, "unknown: There is no schema"), (1, "lacks the latest fixes")])
-def test_schema(revision, expected):
-    (text,) = texts(check_broker(Deployment(broker=ServerHealth("PostgreSQL", schema_revision=revision))))
-    assert expected in text
+def test_missing_schema():
+    (text,) = texts(check_broker(Deployment(broker=ServerHealth("PostgreSQL", schema_revision=0))))
+    assert "unknown: There is no schema" in text
 
 
 @pytest.mark.parametrize(

@@ -87,7 +87,7 @@ class BlockingPops:
     def on_changed(self, queues: Collection[str]) -> None:
         """Note a change of queues whose messages another consumer is to fetch, as the first in line.
 
-        That one may be dead, frozen or of an older release. And each consumer needs a turn of its own.
+        That one may be dead or frozen. And each consumer needs a turn of its own.
         """
         if queues and time.monotonic() >= self._listen_at:
             self._listen_at = time.monotonic() + LISTEN_INTERVAL

@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterator
 import amqp
 import pytest
 
-from greenworker.broker.amqp.beat import MAX_COPIES, AmqpBeatStore
+from greenworker.broker.amqp.beat import MAX_COPIES, AmqpBeatStore, Token
 from greenworker.broker.beat import BeatOptions, Progress
 from greenworker.broker.connection import ConnectionOptions
+from greenworker.broker.delivery import QueueSpec
 from tests.support.polling import wait_until
 from tests.support.scene import amqp_channel
 from tests.support.servers.rabbitmq import RabbitMQ
@@ -45,20 +46,12 @@ def is_classic(url: str) -> bool:
     return True
 
 
-def test_classic_queues_are_kept_until_last_older_node_leaves(make_store: MakeStore, rabbitmq_url: str) -> None:
+def test_classic_queues_are_replaced_with_their_progress(make_store: MakeStore, rabbitmq_url: str) -> None:
     holder, standby = make_store(), make_store()
-    with amqp_channel(rabbitmq_url) as earlier:
-        earlier.queue_declare(QUEUE, **CLASSIC)
-        earlier.basic_consume(QUEUE, consumer_tag="first", callback=lambda message: None)
-        assert not holder.lead()
-        assert not standby.lead()
-        earlier.basic_consume(QUEUE, callback=lambda message: None)  # now the last standby consumer
-        earlier.basic_cancel("first")
-        earlier.basic_recover(requeue=True)
-        wait_until(holder.lead)
-        assert holder.begin(progress(10))
-        assert holder.lead()
-        assert is_classic(rabbitmq_url)
+    stored = Token(1, progress(10)).outgoing(QueueSpec(QUEUE)).envelope
+    with amqp_channel(rabbitmq_url) as channel:
+        channel.queue_declare(QUEUE, **CLASSIC)
+        channel.basic_publish(amqp.Message(stored.body), routing_key=QUEUE)
     wait_until(lambda: holder.lead() and not is_classic(rabbitmq_url))
     assert holder.progress() == progress(10)
     assert not standby.lead()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import sys
@@ -14,16 +13,15 @@ import pytest
 
 from greenworker import App, in_transaction
 from greenworker.broker.connection import LoginRefusedError
-from greenworker.broker.postgresql import server
-from greenworker.broker.publisher import PublisherOptions
 from greenworker.broker.schema_changes import SchemaChanges
+from greenworker.errors import GreenworkerError
 from tests.support.broker.postgresql import MAIL, driver_at, locked, publish, schema_of, separately
 from tests.support.broker.sources import PumpedSource
 from tests.support.polling import wait_until
 from tests.support.repository.released import released
 from tests.support.scene import counted, waiting_on
 from tests.support.servers.postgres import query
-from tests.support.worker import REPOSITORY, run_in_process
+from tests.support.worker import run_in_process
 
 
 def revision_at(url):
@@ -52,12 +50,11 @@ def old_url(old_script, postgresql_url, role):
 
 
 @pytest.mark.parametrize("fixture", ["postgresql_url", "old_url"])
-def test_many_create_or_upgrade_the_schema_at_once(request, fixture, caplog):
+def test_many_create_or_upgrade_the_schema_at_once(request, fixture):
     url = request.getfixturevalue(fixture)
     with ThreadPoolExecutor(8) as threads:
         list(threads.map(publish, separately(url, 8), [[1]] * 8))
     assert (waiting_on(url, "mail"), query(url, "SELECT version FROM version"), revision_at(url)) == (8, [(1,)], 2)
-    assert "stays at revision" not in caplog.text
 
 
 @pytest.mark.parametrize("fixture", ["postgresql_url", "old_url"])
@@ -76,36 +73,34 @@ def test_upgrade_does_not_wait_for_open_transactions(postgresql_session, old_url
         assert revision_at(old_url) == 2
 
 
-def test_role_without_ddl_goes_on_until_an_administrator_upgrades(
-    postgresql_session, old_url, role, tmp_path, *, caplog, monkeypatch
-):
-    monkeypatch.setattr(server, "REFRESH_INTERVAL", 0.0)
+def test_role_without_ddl_is_refused_until_an_administrator_upgrades(postgresql_session, old_url, role, tmp_path):
     url = old_url.replace("//shop@", f"//{role}@")
-    publish(url, [1, 2])
-    with App("shop", broker=url, set_as_current=False) as app, psycopg.connect(url.partition("?")[0]) as connection:
-        with in_transaction(connection):
+    advice = "migrate --sql --from-revision 1"
+
+    def send_in_transaction():
+        app = App("shop", broker=url, set_as_current=False)
+        with app, psycopg.connect(url.partition("?")[0]) as connection, in_transaction(connection):
             app.send_task("shop.mail")
-        assert waiting_on(url) == 0
-    with closing(driver_at(url).dead_queue("celery", PublisherOptions())) as queue:
-        assert queue.drop(list(queue.browse())) == 1
-    assert caplog.text.count("migrate --sql --from-revision 1") == 1
+
+    with pytest.raises(LoginRefusedError, match=f"expected revision 2 .* got 1 .*{advice}"):
+        driver_at(url).connect()
+    with pytest.raises(GreenworkerError, match=advice):
+        send_in_transaction()
     assert run_in_process(tmp_path, "migrate", "-b", url)[0] == 69
-    assert "has revision 1 of 2" in run_in_process(tmp_path, "doctor", "-b", old_url, "--timeout", "0.1")[1]
-    with closing(PumpedSource(url, [MAIL], 10)) as consumer, closing(driver_at(url).database()) as database:
-        before, across = consumer.take(2)
-        before.ack()
-        consumer.source.flush()
-        postgresql_session.execute(
-            f"CREATE ROLE admin_{role} SUPERUSER; SET ROLE admin_{role};"
-            "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC;"
-            + run_in_process(tmp_path, "migrate", "--sql", "--from-revision", "1", "-b", url)[1]
-            * 2
-        )
-        consumer.pump_until(lambda: database.server.revision == 2)
-        publish(url, [3])
-        consumer.take(1)[0].ack()
-        across.ack()
-    assert query(url, "SELECT id FROM messages") == []
+    assert "--from-revision 1" in " ".join(
+        run_in_process(tmp_path, "doctor", "-b", old_url, "--timeout", "0.1")[1].split()
+    )
+    postgresql_session.execute(
+        f"CREATE ROLE admin_{role} SUPERUSER; SET ROLE admin_{role};"
+        "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC;"
+        + run_in_process(tmp_path, *advice.split(), "-b", url)[1]
+        * 2
+    )
+    send_in_transaction()
+    publish(url, [1])
+    with closing(PumpedSource(url, [MAIL], 10)) as consumer:
+        assert consumer.take(1)[0].ack()
+    assert waiting_on(url) == 1
 
 
 def test_role_without_ddl_works_on_the_printed_schema(postgresql_session, postgresql_url, role, tmp_path, capsys):
@@ -183,35 +178,18 @@ def test_command_that_only_looks_creates_nothing(postgresql_url, tmp_path, comma
 
 
 @pytest.mark.full
-def test_backlog_runs_once_through_an_upgrade_and_the_way_back(old_url, open_scene, tmp_path):
-    limits = {"limit tests.work": {"max_running": 6, "running_scope": "cluster"}}
-    scene = open_scene(url=old_url, results=old_url, worker={"concurrency": 4}, task={"history": "1h"}, **limits)
-    environ = {"PYTHONPATH": os.pathsep.join(map(str, (released("0.7.0", tmp_path), REPOSITORY)))}
-    sent = []
-
-    def keep_busy(*workers):
-        seen = len(scene.journal.lines())
-
-        def have_run():
-            if len(scene.ids("end")) >= len(sent):  # a worker keeps its part of max_running until the backlog ends
-                sent.extend(scene.send("work", 0.1, count=100) + scene.send("work", 0.1, count=100, priority=5))
-            return {each.pid for each in workers} <= {line.get("pid") for line in scene.journal.lines()[seen:]}
-
-        wait_until(have_run, 60.0)
-
-    [old] = scene.start("old", environ=environ)
-    with SchemaChanges.allowed_if(False):
-        keep_busy(old)
-    assert revision_at(old_url) == 1
-    [new] = scene.start("new")
+def test_backlog_of_revision_1_runs_once_after_the_upgrade(old_url, open_scene, tmp_path):
+    scene = open_scene(url=old_url, results=old_url, worker={"concurrency": 4}, task={"history": "1h"})
+    program = (
+        f"from greenworker import App; app = App('shop', broker={old_url!r})\n"
+        "for number in range(200): print(app.send_task('tests.work', [0.0], priority=number % 10).id)"
+    )
+    folder = released("0.7.0", tmp_path)
+    sent = subprocess.check_output([sys.executable, "-c", program], cwd=folder, text=True, timeout=60).split()
+    with pytest.raises(LoginRefusedError, match="got 1"):
+        revision_at(old_url)
+    [worker] = scene.start("new")
     assert revision_at(old_url) == 2
-    retried = scene.send("flaky", 2, count=10, priority=9)
-    keep_busy(old, new)
-    assert old.stop() == 0
-    [back] = scene.start("back", environ=environ)
-    keep_busy(new, back)
-    assert new.stop() == 0
     wait_until(lambda: set(scene.ids("end")) == set(sent), 90.0)
-    assert counted(scene.ids("end")) == {}
-    assert [scene.outcome(each) for each in retried] == [2] * 10
-    assert not any("ERROR" in each.output or "Lost the connection" in each.output for each in scene.workers)
+    assert (len(sent), counted(scene.ids("end"))) == (200, {})
+    assert "ERROR" not in worker.output

@@ -26,9 +26,7 @@ def test_a_celery_worker_is_not_checked(embedded, capsys, monkeypatch):
     assert unknown_findings(capsys) == []
     nodes = {"celery@lab": NodeReport(CELERY, ["celery"])}
     monkeypatch.setattr("greenworker.app.remote.survey.ask_nodes", lambda *_: nodes)
-    assert unknown_findings(capsys) == [
-        "Not checked, because they run Celery or an older version, or are too busy: celery@lab"
-    ]
+    assert unknown_findings(capsys) == ["Not checked, because they run Celery or are too busy: celery@lab"]
 
 
 def test_a_schedule_that_cannot_be_read_is_not_checked(embedded, capsys, monkeypatch):
