@@ -768,11 +768,12 @@ CELLS = {
         note="Python 3.11 does not watch green runs, so measure this with PYTHON=python3.12 or newer.",
     ),
     "metrics": Cell(
-        "`/metrics` scraped each second, with 200 task names in use",
+        "`/metrics` scraped every 15 seconds, with 200 task names in use",
         scraping.scraped,
         (MANY_TASKS,),
         (Goal(scraping.COST, read(MANY_TASKS, scraping.COST), most=1),),
-        note="The supervisor's share of the CPU time with scrapes and without; the first column is the difference.",
+        note="The supervisor's share of the CPU time with a scrape each second and without; the first column is a "
+        "fifteenth of the difference.",
     ),
     "send": Cell(
         "`apply_async` from 50 greenlets; only greenworker waits for publisher confirms",

@@ -1,4 +1,4 @@
-"""What it costs a busy worker that Prometheus asks for its metrics each second.
+"""What it costs a busy worker that Prometheus asks for its metrics every 15 seconds, as it commonly does.
 
 The rates of two runs differ by far more than the percent that is looked for. So the supervisor, which answers, shares
 the worker's processor, and its share of their CPU time is measured: by so much fewer tasks are run.
@@ -20,6 +20,7 @@ from benchmarks.trial import Figures, Trial
 from greenworker.protocol.metrics import MAX_SERIES
 
 SECONDS = 10.0  # of each of the two measurements
+USUAL_INTERVAL = 15  # seconds between scrapes. The measurement scrapes each second, and divides by this.
 EACH = 150  # calls of each task
 
 COST = "% of the CPU time"
@@ -44,7 +45,7 @@ def scraped(trial: Trial) -> Figures:
             share = _supervisors_share(worker, at_intervals(1.0, scrape))
             if stand.tally.ended >= EACH * MAX_SERIES:
                 raise RuntimeError("expected the worker to be busy to the end, but its queue ran empty")
-    return {COST: share - without, SCRAPED: share, UNSCRAPED: without}
+    return {COST: (share - without) / USUAL_INTERVAL, SCRAPED: share, UNSCRAPED: without}
 
 
 def _scrape(client: httpx.Client) -> None:

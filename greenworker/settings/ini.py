@@ -184,7 +184,7 @@ def normalize_key(key: str) -> str:
 def read_ini(text: str) -> Document:
     """Return the entries and problems of an INI file's text. Problems never quote a value, which may be a secret."""
     reader = _IniParser()
-    for number, line in enumerate(text.removeprefix("\ufeff").split("\n"), 1):
+    for number, line in enumerate(text.split("\n"), 1):
         reader.feed(number, line.removesuffix("\r"))
     return reader.document
 

@@ -31,7 +31,7 @@ if sys.platform != "win32":
 logger = logging.getLogger(__name__)
 
 DIRECTORY_MODE, FILE_MODE = 0o700, 0o600
-OLD_FILE_MODE = 0o640  # of files that were created up to 0.11.0
+OLD_FILE_MODE = 0o640  # of stored files that no group was meant to read
 GROUP_DIRECTORY_MODE, GROUP_FILE_MODE = 0o2770, 0o660
 WAKE_SUFFIX = ".wake"
 
@@ -133,7 +133,7 @@ def _is_ours(name: str) -> bool:
 def _create_file(path: Path, gid: int | None) -> None:
     mode = FILE_MODE if gid is None else GROUP_FILE_MODE
     try:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+        path.touch(mode, exist_ok=False)
     except FileExistsError:
         status = path.stat()
         present = stat.S_IMODE(status.st_mode)
@@ -144,12 +144,7 @@ def _create_file(path: Path, gid: int | None) -> None:
                 with contextlib.suppress(OSError):  # they exist only while the file is open, and may be a sender's
                     _grant(Path(f"{path}{suffix}"), gid, mode)
         return
-    try:
-        if gid is not None:
-            os.fchown(descriptor, -1, gid)
-        os.fchmod(descriptor, mode)
-    finally:
-        os.close(descriptor)
+    _grant(path, gid, mode)
 
 
 def _grant(path: Path, gid: int | None, mode: int) -> None:

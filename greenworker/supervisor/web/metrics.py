@@ -1,17 +1,12 @@
 """The table of metrics, and their rendering in Prometheus' exposition formats.
 
 The number of time series is bounded however many task names there are: see MAX_SERIES in protocol/metrics.
-
-The official client negotiates the format and renders each metric once, with placeholders for labels and numbers. Each
-scrape then fills in these templates. Letting the client render every scrape took 90 ms for 200 tasks.
 """
 
 from __future__ import annotations
 
-import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
+from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
 from operator import itemgetter
 from types import SimpleNamespace
@@ -467,92 +462,31 @@ METRICS = (
 # --- rendering
 
 OPENMETRICS = "application/openmetrics-text; version=1.0.0"
-END = b"# EOF\n"  # the last line in that format
-FORMAT_CACHE_SIZE = 8  # distinct Accept headers
-LABEL_CACHE_SIZE = 4_096  # series whose escaped labels are cached
-_PLACEHOLDER = re.compile(rb'(?<=")@(\d+)@(?=")|(?<= )(\d+)(?:\.0)?$', re.MULTILINE)  # placeholder of a label or number
-
-Encode = Callable[[Any], bytes]
-
-
-@record
-class MetricTemplate:
-    """The template of one metric.
-
-    ``head`` has its HELP and TYPE lines. ``lines`` is the ``%`` format of one time series, and ``pick`` selects the
-    arguments for it from the series' label values and numbers.
-    """
-
-    row: MetricRow
-    head: bytes
-    lines: bytes
-    pick: Callable[[Sequence[Any]], Any]
-
-
-@record
-class ExpositionFormat:
-    """The templates of all metrics in one exposition format, and its trailer."""
-
-    content_type: str
-    templates: Sequence[MetricTemplate]
-    end: bytes
+_BUCKETS = (*map(str, EXPORTED_BOUNDS), "+Inf")
+_FAMILIES: Mapping[str, type[CounterMetricFamily | GaugeMetricFamily | HistogramMetricFamily]] = {
+    "counter": CounterMetricFamily,
+    "gauge": GaugeMetricFamily,
+    "histogram": HistogramMetricFamily,
+}
 
 
 def render_metrics(overview: Overview, accept: str, *, asks_nodes: bool = True) -> tuple[bytes, str]:
     """Return the metrics in the best format that the Accept header allows, and its content type."""
-    chosen, parts = _format(accept), []
-    for template in chosen.templates:
-        if template.row.needs_nodes and not asks_nodes:
-            continue
-        lines, pick, series = template.lines, template.pick, template.row.read(overview)
-        parts.append(template.head)
-        parts += [lines % pick((*_escaped(each[0]), *each[1:-1], float(each[-1]))) for each in series]
-    return b"".join((*parts, chosen.end)), chosen.content_type
-
-
-@lru_cache(LABEL_CACHE_SIZE)
-def _escaped(labels: Labels) -> tuple[bytes, ...]:
-    """Escape label values. All formats do this the same way."""
-    escaped = (each.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"") for each in labels)
-    return tuple(each.encode(errors="replace") for each in escaped)
-
-
-@lru_cache(FORMAT_CACHE_SIZE)
-def _format(accept: str) -> ExpositionFormat:
+    families = [_family(row, overview) for row in METRICS if asks_nodes or not row.needs_nodes]
+    registry: Any = SimpleNamespace(collect=lambda: families)
     encode, content_type = choose_encoder(accept)
     try:
-        return ExpositionFormat(content_type, [_template(row, encode) for row in METRICS], _render(encode))
+        return encode(registry), content_type
     except NotImplementedError:  # the client negotiated an OpenMetrics version that it cannot render yet
-        return _format(OPENMETRICS)
+        return render_metrics(overview, OPENMETRICS, asks_nodes=asks_nodes)
 
 
-def _template(row: MetricRow, encode: Encode) -> MetricTemplate:
-    lines = _render(encode, _with_placeholders(row)).removesuffix(END).splitlines(keepends=True)
-    head = b"".join(line for line in lines if line.startswith(b"#"))
-    samples = b"".join(line for line in lines if not line.startswith(b"#"))
-    indexes = [int(label or number) for label, number in _PLACEHOLDER.findall(samples)]
-
-    def specifier(placeholder: re.Match[bytes]) -> bytes:
-        """Return the ``%`` specifier. All numbers but the last are integers, which format three times faster."""
-        return b"%b" if placeholder[1] else b"%a" if int(placeholder[2]) == max(indexes) else b"%d.0"
-
-    return MetricTemplate(row, head, _PLACEHOLDER.sub(specifier, samples), itemgetter(*indexes))
-
-
-def _with_placeholders(row: MetricRow) -> Metric:
-    """Return the metric with one time series, in which each label and number is its own index."""
-    labels, first = [f"@{index}@" for index in range(len(row.labels))], len(row.labels)
-    if row.kind == "histogram":
-        buckets = [(bound, index) for index, bound in enumerate([*map(str, EXPORTED_BOUNDS), "+Inf"], first)]
-        histogram = HistogramMetricFamily(row.name, row.help, labels=row.labels)
-        histogram.add_metric(labels, buckets, first + len(buckets))
-        return histogram
-    family = (CounterMetricFamily if row.kind == "counter" else GaugeMetricFamily)(
-        row.name, row.help, labels=row.labels
-    )
-    family.add_metric(labels, first)
+def _family(row: MetricRow, overview: Overview) -> Metric:
+    family = _FAMILIES[row.kind](row.name, row.help, labels=row.labels)
+    for labels, *counts, value in row.read(overview):
+        texts = [each.encode(errors="replace").decode() for each in labels]  # a name may have a lone surrogate
+        if isinstance(family, HistogramMetricFamily):
+            family.add_metric(texts, list(zip(_BUCKETS, counts, strict=True)), value)
+        else:
+            family.add_metric(texts, value)
     return family
-
-
-def _render(encode: Encode, *metrics: Metric) -> bytes:
-    return encode(SimpleNamespace(collect=lambda: metrics))

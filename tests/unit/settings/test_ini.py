@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.settings import load_settings
-from greenworker.settings.ini import read_ini
+from greenworker.settings.ini import read_file, read_ini
 
 
 def values(text: str) -> dict[tuple[str, str], str]:
@@ -28,8 +28,9 @@ def test_comment_lines_are_skipped_even_inside_multiline_value() -> None:
     assert values(text) == {("worker", "queues"): "a\nb\nc"}
 
 
-def test_keys_are_normalised_and_lines_counted() -> None:
-    document = read_ini("\ufeff\r\n[worker]\r\nShutdown-Timeout=5s\r\n")
+def test_keys_are_normalised_and_lines_counted(tmp_path) -> None:
+    (tmp_path / "shop.ini").write_bytes(b"\xef\xbb\xbf\r\n[worker]\r\nShutdown-Timeout=5s\r\n")
+    document = read_ini(read_file(tmp_path / "shop.ini").text)
     entry = document.entries[0]
     assert (entry.key, entry.written, entry.line, entry.value) == ("shutdown_timeout", "Shutdown-Timeout", 3, "5s")
     assert document.problems == []
