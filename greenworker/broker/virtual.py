@@ -16,7 +16,6 @@ from kombu.utils.json import JSONEncoder, object_hook
 
 from greenworker.errors import EncodeError
 from greenworker.protocol.message import Envelope
-from greenworker.protocol.serialization import fast_decoder
 
 # Properties that kombu's virtual transports add for their own use: a message's origin and its body encoding.
 TRANSPORT_PROPERTIES = ("delivery_tag", "delivery_info", "body_encoding")
@@ -24,9 +23,7 @@ TRANSPORT_PROPERTIES = ("delivery_tag", "delivery_info", "body_encoding")
 _dumps_typed = JSONEncoder(separators=(",", ":")).encode
 _encode = json.JSONEncoder(separators=(",", ":")).encode
 
-_scan = json.JSONDecoder().raw_decode
-# decode() would also scan for surrounding whitespace, which neither kombu nor greenworker writes.
-_decode = fast_decoder(lambda text: _scan(text)[0])
+_decode = json.JSONDecoder().decode
 _decode_typed = json.JSONDecoder(object_hook=object_hook).decode
 _TYPED = '"__type__"'  # kombu's JSON marker for datetimes and similar types, which are rare in headers
 

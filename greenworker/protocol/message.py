@@ -40,15 +40,11 @@ from greenworker.protocol.fields import (
     time_limits,
 )
 from greenworker.protocol.serialization import (
-    DECODERS,
     JSON,
     MAX_DEPTH,
-    MSGSPEC_ERRORS,
-    STOCK_JSON_DECODER,
     check_depth,
     decode,
     encode,
-    msgspec_decode,
 )
 
 # These bound the work that one message can cause, for callers that have no settings to take the limits from.
@@ -346,21 +342,6 @@ def _decode_body(envelope: Envelope, accept: Collection[str], limits: Limits) ->
     compression = envelope.headers.get("compression")
     if compression:
         body = compressions.decompress(body, compression, limits.max_body_bytes)
-    elif msgspec_decode is not None:
-        is_short_json = (
-            len(body) <= limits.max_depth  # so it cannot be nested too deeply
-            and envelope.content_type == JSON
-            and envelope.content_encoding == "utf-8"
-            and "json" in accept
-        )
-        if is_short_json and type(body) is bytes:
-            # kombu's JSON marks values such as dates with ``__type__``, whose letters may be written as escapes.
-            may_have_markers = b"__type__" in body or b"\\u00" in body
-            if not may_have_markers and DECODERS.get(JSON) is STOCK_JSON_DECODER:
-                try:
-                    return msgspec_decode(body)
-                except MSGSPEC_ERRORS:
-                    pass  # ``decode`` handles what msgspec cannot, or reports the error
     return decode(body, envelope.content_type, envelope.content_encoding, accept, limits.max_depth)
 
 

@@ -1,21 +1,14 @@
-"""Serialization through kombu's registry, with fast paths for JSON.
+"""Serialization through kombu's registry, except that JSON goes straight to the standard library.
 
 JSON is kombu's dialect, which writes datetimes, UUIDs, decimals and bytes as ``{"__type__": ..., "__value__": ...}``.
-
-* A body that cannot contain such a type marker is decoded without the object hook. If the ``fast`` extra has
-  installed msgspec, that decodes it, in a third of the standard library's time.
-* Encoding uses the standard library's C encoder, created once instead of once per value as in ``JSONEncoder``.
-
-The results are identical. Whatever msgspec rejects (NaN, numbers too large for a float, lone surrogates, invalid JSON)
-is passed on to the standard decoder, which has the last word. If a project registers its own codec as ``json`` or for
-``application/json``, at any time, that codec is used instead.
+A body that cannot contain such a type marker is decoded without the object hook. If a project registers its own codec
+as ``json`` or for ``application/json``, at any time, that codec is used instead.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import json
-import json.encoder
 from collections.abc import Callable, Collection, Mapping
 from enum import Enum
 from itertools import chain
@@ -29,66 +22,12 @@ from kombu.utils.json import JSONEncoder, object_hook
 from greenworker.errors import EncodeError, MalformedMessage, SoftTimeLimitExceeded
 from greenworker.protocol.display import bounded_text, preview
 
-try:
-    import msgspec
-except ImportError:  # the extra is not installed
-    msgspec = None  # type: ignore[assignment]
-
 JSON = "application/json"
 MAX_DEPTH = 200
 _CONTAINERS = (dict, list, tuple)
 
 _dumps: Callable[..., Any] = dumps
 _loads: Callable[..., Any] = loads
-
-Decode = Callable[[str], Any]
-# The exceptions that msgspec raises for input it cannot decode.
-MSGSPEC_ERRORS = () if msgspec is None else (msgspec.DecodeError, UnicodeError, RecursionError)
-
-_make_encoder = getattr(json.encoder, "c_make_encoder", None)  # CPython only
-
-
-def fast_decoder(plain: Decode) -> Decode:
-    """Return a decoder that tries msgspec first and falls back to ``plain``, or ``plain`` if msgspec is missing."""
-    if msgspec is None:
-        return plain
-    fast = msgspec.json.Decoder().decode
-
-    def decode(text: str) -> Any:
-        try:
-            return fast(text)
-        except MSGSPEC_ERRORS:
-            return plain(text)
-
-    return decode
-
-
-def fast_encoder(encoder: json.JSONEncoder) -> Callable[[Any], str]:
-    """Return an equivalent of ``encoder.encode`` that takes a third less time.
-
-    ``encoder`` may be a subclass, but must use the default options.
-    """
-    if _make_encoder is None:
-        return encoder.encode
-    write = _make_encoder(
-        None,  # no check for circular references: they raise RecursionError, which is handled below
-        encoder.default,
-        json.encoder.encode_basestring_ascii,
-        encoder.indent,
-        encoder.key_separator,
-        encoder.item_separator,
-        encoder.sort_keys,
-        encoder.skipkeys,
-        encoder.allow_nan,
-    )
-
-    def encode(value: Any) -> str:
-        try:
-            return "".join(write(value, 0))
-        except RecursionError:  # the standard encoder reports a circular reference as such
-            return encoder.encode(value)
-
-    return encode
 
 
 def needs_conversion(value: Any) -> bool:
@@ -108,7 +47,7 @@ class AdvisingEncoder(JSONEncoder):
             raise TypeError(f"{exc} (as a task's argument or result, it needs the option pydantic=True)") from None
 
 
-_encode_json = fast_encoder(AdvisingEncoder())
+_encode_json = AdvisingEncoder().encode
 _json = json.JSONDecoder()
 _typed_json = json.JSONDecoder(object_hook=object_hook)
 
@@ -126,14 +65,10 @@ _ENCODINGS: Mapping[str, str] = {
 }
 
 
-# msgspec's decoder, for JSON without type markers. None if msgspec is not installed.
-msgspec_decode: Callable[[bytes], Any] | None = None if msgspec is None else msgspec.json.Decoder().decode
-
-
 # kombu has no public way to ask which functions are registered. Without these names, assume that they are its own.
 _ENCODERS: Mapping[str, Any] = getattr(registry, "_encoders", {})
-DECODERS: Mapping[str | None, Any] = getattr(registry, "_decoders", {})
-_STOCK_JSON_ENCODER, STOCK_JSON_DECODER = kombu_json.dumps, kombu_json.loads
+_DECODERS: Mapping[str | None, Any] = getattr(registry, "_decoders", {})
+_STOCK_JSON_ENCODER, _STOCK_JSON_DECODER = kombu_json.dumps, kombu_json.loads
 
 
 def has_stock_json_encoder() -> bool:
@@ -186,12 +121,12 @@ def decode(
         check_accepted(content_type, accept)
     encoding = _ENCODINGS.get(content_encoding or "utf-8") if isinstance(content_encoding, (str, type(None))) else None
     # Only JSON needs the encoding here. Other decoders take bytes, and a custom serializer may use any encoding.
-    if encoding is None and (content_type == JSON or not DECODERS.get(content_type)):
+    if encoding is None and (content_type == JSON or not _DECODERS.get(content_type)):
         encoding = _lookup_encoding(content_encoding)
     if not body:
         raise MalformedMessage(f"body: expected {content_type}, got an empty body")
     try:
-        if content_type == JSON and DECODERS.get(JSON, STOCK_JSON_DECODER) is STOCK_JSON_DECODER:
+        if content_type == JSON and _DECODERS.get(JSON, _STOCK_JSON_DECODER) is _STOCK_JSON_DECODER:
             return _decode_json(body, encoding or "utf-8", max_depth)
         value = _loads(body, content_type, content_encoding, accept=(content_type,))
     except MalformedMessage:
@@ -224,7 +159,7 @@ def serializer_names() -> list[str]:
 
 def _decode_json(body: bytes | str, encoding: str, max_depth: int) -> Any:
     text = body if isinstance(body, str) else bytes(body).decode(encoding)
-    value = _typed_json.decode(text) if _may_have_markers(text) else _decode_plain_json(text)
+    value = (_typed_json if _may_have_markers(text) else _json).decode(text)
     if text.count("[") + text.count("{") > max_depth:
         check_depth(value, max_depth, is_tree=True)
     return value
@@ -232,16 +167,6 @@ def _decode_json(body: bytes | str, encoding: str, max_depth: int) -> Any:
 
 def _may_have_markers(text: str) -> bool:
     return "__type__" in text or "\\u00" in text  # the letters of the marker may be escaped
-
-
-@fast_decoder
-def _decode_plain_json(text: str) -> Any:
-    """Like ``JSONDecoder.decode``, but skip its whitespace scans, which take as long as decoding a small body."""
-    if text[:1] in "[{":
-        value, end = _json.raw_decode(text)
-        if end == len(text):
-            return value
-    return _json.decode(text)
 
 
 def check_depth(value: Any, max_depth: int, *, is_tree: bool = False) -> None:

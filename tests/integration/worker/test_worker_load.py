@@ -21,7 +21,7 @@ from tests.support.programs import load_program
 from tests.support.scene import LIGHT, Marks, OpenScene, Scene
 
 MEGABYTE = 1_000_000
-# Extra memory compared with a plain install: msgspec, and the test dependencies that kombu imports if they are
+# Extra memory compared with a plain install: the test dependencies that kombu imports if they are
 # installed (yaml, msgpack, zstandard, billiard).
 TEST_PACKAGES_MEGABYTES = 3
 REDIS_PY_MEGABYTES = 14  # an idle worker's extra memory for redis-py 8 and asyncio: 62.4 MB against 48.6 on SQLite

@@ -67,7 +67,7 @@ def test_argument_cannot_forge_a_row_of_the_history(monkeypatch, capsys, columns
 
 
 def test_no_requirement_installs_rich():
-    extras = "celery,fast,msgpack,postgresql,redis,reload,sentry,tracing,yaml,zstd"
+    extras = "celery,msgpack,postgresql,redis,reload,sentry,tracing,yaml,zstd"
     pending = [Requirement(f"greenworker[{extras}]")]
     seen = set()
     while pending:
