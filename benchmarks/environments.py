@@ -53,7 +53,7 @@ def programs(name: str) -> Path:
     if name == OWN:
         return Path(sys.executable).parent
     folder, source = FOLDER / name, _source(name)
-    ours = ("--editable", f"{workplace(name)}[celery,fast]", *FOR_COMMITS)
+    ours = ("--editable", f"{workplace(name)}[celery]", *FOR_COMMITS)
     if name == WITH_OPENAI:
         ours += ("openai",)
     elif name == WITH_LANGGRAPH:

@@ -34,6 +34,12 @@ def current_run() -> CurrentRun | None:
     return getattr(current, "run", None)
 
 
+def running_request() -> Any:
+    """Return the Request of ``current_run``, or None, which a thread also gets once it has outlived its run."""
+    run = current_run()
+    return None if run is None or run.ended else run.subject
+
+
 def context_for_thread() -> Context:
     """Return a copy of the caller's context for a new thread, without asgiref's variables.
 

@@ -373,14 +373,6 @@ def current_request() -> Request | None:
     return current if isinstance(current, Request) else None
 
 
-def running_request() -> Request | None:
-    """Like ``current_request``, but return None in a thread that has outlived its run."""
-    request = current_request()
-    if request is None or request.run is None or request.run.ended:
-        return None
-    return request
-
-
 def cache_run_options(task: Task) -> RunOptions:
     """Return the current options of ``task``, and cache them on it until one changes."""
     options = RunOptions(task.ignore_result, task.time_limit, task.soft_time_limit)

@@ -40,7 +40,6 @@ from typing import Any, NamedTuple, Protocol
 
 from greenworker.base.current import current_run
 from greenworker.base.shared_flag import SharedFlag
-from greenworker.execution.interruption import TimeLimits
 from greenworker.green.base import Backend
 from greenworker.integrations.django.permits import ENDED_TASKS, Borrower, LocalPermit, Permit, Waiter
 from greenworker.integrations.django.sessions import POOLER_QUEUED_AFTER, IdleSessions
@@ -685,7 +684,7 @@ def time_limits_paused(run: object) -> Iterator[None]:
     """Pause the time limits of a task that waits to be admitted. Do nothing if ``run`` is not a run with limits."""
     request = getattr(run, "subject", None)  # The subject of a task's run is its Request.
     limits = getattr(request, "limits", None)
-    if not isinstance(limits, TimeLimits):
+    if limits is None or not hasattr(limits, "pause"):  # those of a child process cannot be paused
         yield
         return
     limits.pause()

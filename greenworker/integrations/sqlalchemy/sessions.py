@@ -7,9 +7,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar
 
-from greenworker.base.current import CurrentRun
+from greenworker.base.current import CurrentRun, running_request
 from greenworker.base.named_pool import AS_IN_CELERY
-from greenworker.execution.request import Request, running_request
 from greenworker.green.aio.hub_calls import in_hub
 from greenworker.green.rollback import roll_back_on_stop
 from greenworker.green.task_runs import run_of_slot
@@ -52,13 +51,13 @@ class SessionUsers:
     def _takes_turns(self) -> bool:
         return not self._is_async and SessionUsers.can_wait is not None and SessionUsers.can_wait()
 
-    def add(self, session: Any, request: Request) -> None:
+    def add(self, session: Any, request: Any) -> None:
         run = run_of_slot()
         if run is not None and not self._is_async and run not in self._runs:
             self._runs = [*self._running(), run]
         self.check_reuse(session, request)
 
-    def check_reuse(self, session: Any, request: Request) -> None:
+    def check_reuse(self, session: Any, request: Any) -> None:
         if request.id != self._first_task_id and request.name not in self._later_names:
             self._later_names.add(request.name)
             if SessionUsers.on_reuse is not None:
@@ -103,7 +102,7 @@ def _on_use(session: Any, _subject: object = None) -> None:
         users_of(session, request).add(session, request)
 
 
-def users_of(session: Any, request: Request) -> SessionUsers:
+def users_of(session: Any, request: Any) -> SessionUsers:
     if not hasattr(session, "greenworker_users"):
         vars(session).setdefault("greenworker_users", SessionUsers(session, request.id))  # native threads may race
         roll_back_on_stop(session, session.greenworker_users, _roll_back)

@@ -17,8 +17,7 @@ from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
 
-from greenworker.base.current import current_run
-from greenworker.execution.request import running_request
+from greenworker.base.current import current_run, running_request
 from greenworker.green.task_runs import at_run_end, run_of_slot
 from greenworker.integrations.calls.hooks import Method
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers, users_of

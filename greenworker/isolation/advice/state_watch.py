@@ -7,8 +7,9 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
+from greenworker.base.current import running_request
 from greenworker.execution.middleware import Hook, Middleware
-from greenworker.execution.request import Request, running_request
+from greenworker.execution.request import Request
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers
 from greenworker.sharing.hazards import Hazard
 from greenworker.sharing.rules import WatchedRun

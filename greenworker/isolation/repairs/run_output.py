@@ -24,7 +24,8 @@ from collections.abc import Callable, Iterator
 from contextvars import Context, ContextVar
 from typing import Any
 
-from greenworker.execution.request import Request, current_request, running_request
+from greenworker.base.current import running_request
+from greenworker.execution.request import Request, current_request
 from greenworker.service.logs import TaskFilter
 
 logger = logging.getLogger(__name__)

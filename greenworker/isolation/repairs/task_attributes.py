@@ -19,7 +19,8 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
-from greenworker.execution.request import Request, current_request, running_request
+from greenworker.base.current import running_request
+from greenworker.execution.request import Request, current_request
 from greenworker.isolation.repairs.resets import reset_attributes
 
 MAX_ATTRIBUTES = 10_000  # tasks may make up a new name for each run; further ones stay shared
