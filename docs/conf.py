@@ -23,7 +23,7 @@ release = greenworker.__version__
 
 extensions = ["myst_parser"]
 root_doc = "docs/index"
-include_patterns = ["docs/**.md", "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"]
+include_patterns = ["docs/**.md", "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "MAINTAINING.md", "SECURITY.md"]
 exclude_patterns = [".*", "build"]  # Sphinx would otherwise walk through all of .venv and .git
 
 myst_heading_anchors = 6  # links can name a heading of any level, as on GitHub

@@ -1,4 +1,4 @@
-# The full tier and the jobs, each night in other environments: see "Tiers and jobs" in CONTRIBUTING.md.
+# The full tier and the jobs, each night in other environments: see "Tiers and jobs" in MAINTAINING.md.
 # It takes the newest version of each dependency, to show a release that breaks us before anyone updates the lock.
 # That includes Celery: tests/conformance/test_differential.py compares each new release with greenworker.
 name: Nightly

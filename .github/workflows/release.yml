@@ -1,4 +1,4 @@
-# Builds and publishes a release when a tag such as v1.2.3 is pushed. CONTRIBUTING.md has the steps.
+# Builds and publishes a release when a tag such as v1.2.3 is pushed. MAINTAINING.md has the steps.
 name: Release
 
 on:

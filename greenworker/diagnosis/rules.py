@@ -1,4 +1,4 @@
-"""The list of all rules about a deployment. CONTRIBUTING.md says how to add one."""
+"""The list of all rules about a deployment. MAINTAINING.md says how to add one."""
 
 from __future__ import annotations
 

@@ -25,7 +25,10 @@ from tests.support.repository.manual import REPOSITORY, Reader, blocks
 from tests.support.repository.released import RELEASES, files_of, released
 from tests.support.servers.rabbitmq import free_port
 
-PAGES = [REPOSITORY / "README.md", REPOSITORY / "CONTRIBUTING.md", *sorted((REPOSITORY / "docs").rglob("*.md"))]
+PAGES = [
+    *(REPOSITORY / f"{name}.md" for name in ("README", "CONTRIBUTING", "MAINTAINING")),
+    *sorted((REPOSITORY / "docs").rglob("*.md")),
+]
 WITH_CODE = [page for page in PAGES if not all(block.excuse for block in blocks(page))]
 
 

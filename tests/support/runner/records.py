@@ -194,7 +194,7 @@ class Recorder:
     def _check_warnings(self, session: pytest.Session, records: list[Record]) -> None:
         """Fail the run afterwards. ``-W error`` would raise inside the code under test, which may catch that."""
         if "" in self._warned or any(record.test in self._warned for record in records):
-            session.shouldfail = "expected no warnings, got those above: fix their causes (see CONTRIBUTING.md)"
+            session.shouldfail = "expected no warnings, got those above: fix their causes (see MAINTAINING.md)"
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
     def _check_starts(self, session: pytest.Session, tier: str, records: list[Record], budget: int | None) -> None:
@@ -206,7 +206,7 @@ class Recorder:
             lines += cost_table(records, "starts", of_files=True)
             session.shouldfail = (
                 f"expected at most {budget} process starts in {tier}, got {starts}: "
-                "share a worker within a file, or run fewer cases in this tier (see CONTRIBUTING.md)"
+                "share a worker within a file, or run fewer cases in this tier (see MAINTAINING.md)"
             )
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
         session.config.get_terminal_writer().write("\n".join(lines))

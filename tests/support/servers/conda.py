@@ -1,4 +1,4 @@
-"""Finds servers in the active conda environment, where a user without root has them: see CONTRIBUTING.md."""
+"""Finds servers in the active conda environment, where a user without root has them: see MAINTAINING.md."""
 
 from __future__ import annotations
 
