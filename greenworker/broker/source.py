@@ -84,6 +84,7 @@ class Source(Protocol):
     """
 
     closed: bool  # whether the connection is lost or closed
+    has_closed_cleanly: bool = False  # whether ``close`` has reached the broker with the last settlements
     _waiter: LoopWaiter
 
     @property

@@ -28,6 +28,7 @@ from greenworker.errors import AppError, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws, roll_back_stopped
 from greenworker.green.rollback import DeadlockError
+from greenworker.limits.notation import parse_rate
 from greenworker.middleware.hooks import before_start_timed_out
 from greenworker.settings.named import ISOLATIONS
 from greenworker.worker.timer import UserCall
@@ -42,7 +43,7 @@ def wrap_task(app: CeleryClient, name: str, celery: Any) -> CeleryTask:
     """Return a registry task that wraps the Celery task ``celery`` and copies its options.
 
     ``name`` is its key in Celery's registry; a task can have several. Raise AppError if the task overrides something
-    that this worker never calls.
+    that this worker never calls, or has an invalid rate.
     """
     task = CeleryTask()
     task.define(app, name, {"typing": False}, _placeholder_body)
@@ -64,6 +65,12 @@ def wrap_task(app: CeleryClient, name: str, celery: Any) -> CeleryTask:
             task.isolation = isolation
         else:  # it may be the project's own attribute
             logger.warning("Task %s: ignoring isolation = %r; expected %s", name, isolation, ", ".join(ISOLATIONS))
+    try:
+        parse_rate(celery.rate_limit)
+    except ValueError as exc:
+        raise AppError(
+            f"task {name}, rate_limit: {exc}. Correct it in the task, task_annotations or task_default_rate_limit"
+        ) from None
     task.rate_limit = celery.rate_limit
     _copy_limits(task)
     task.priority = celery.priority

@@ -291,12 +291,15 @@ def client_app(command: str, namespace: argparse.Namespace, *, always_import: bo
     return app
 
 
-def use_project_zone(command: str, namespace: argparse.Namespace) -> None:
-    """Import the project if ``client_app`` has not, because Django sets the zone in which other commands print."""
+def use_project_zone(command: str, namespace: argparse.Namespace) -> App | None:
+    """Import and return the project if ``client_app`` has not, because Django sets the zone in which commands print."""
     settings = settings_from(namespace)
     name = find_app_name(settings)
     if name is not None and not settings.origin("broker", "url").is_default:
         try:
-            load_project(name)
-        except AppError as exc:
+            project = load_project(name)
+            project.use_settings(settings)  # which registers a Celery project's tasks
+            return project
+        except (AppError, SettingsError) as exc:
             warn(command, f"{exc}\nTimes may be in the host's zone instead of the project's.")
+    return None

@@ -18,7 +18,7 @@ from greenworker.base import units
 from greenworker.cli.main import COMMANDS
 from greenworker.cli.output import one_line, print_stderr, warn
 from greenworker.cli.project import SHOWN, client_app
-from greenworker.cli.replies import error_of, is_unknown, show_replies
+from greenworker.cli.replies import error_of, is_unknown, mask_tasks, show_replies
 from greenworker.cli.terminal import Console
 from greenworker.cli.values import duration, json_or_text
 from greenworker.control.command_table import CURRENT
@@ -116,6 +116,8 @@ def run(namespace: argparse.Namespace, group: Group) -> int:
             nodes = list(by_node(control.ping(timeout=ping_timeout)))
             timeout = timeout if nodes else ping_timeout
         replies = {} if nodes == [] else _send(control, command, arguments, nodes, timeout)
+    for reply in replies.values():
+        mask_tasks(app, reply)
     if namespace.json:
         print_json(replies)
     elif replies:

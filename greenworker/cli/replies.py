@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
+from greenworker.app.masking import HasTasks, mask_arguments
 from greenworker.app.remote.commands import NO_COMMAND
 from greenworker.cli.output import escape_control_chars
 from greenworker.cli.terminal import Console, Group, Renderable, Table, Text, multiline
@@ -212,7 +213,7 @@ def _cell(name: str, value: Any) -> str:
 # --- tasks -----------------------------------------------------------------------------------------------------------
 
 
-def _tasks(reply: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
+def _tasks(reply: Any) -> Iterator[tuple[str, Any]]:
     """Yield ``(when, task)`` for each task in a reply that has one of Celery's three task formats."""
     items = reply.values() if isinstance(reply, Mapping) else reply if isinstance(reply, list) else ()
     for item in items:
@@ -222,6 +223,16 @@ def _tasks(reply: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
             yield _until(item.get("eta")), item["request"]
         elif isinstance(item, Sequence) and len(item) == 2 and _is_task(item[1]):  # query_task
             yield str(item[0]), item[1]
+
+
+def mask_tasks(app: HasTasks, reply: Any) -> None:
+    """Replace the arguments that have secrets in a reply that lists tasks. Celery's nodes do not say which those are."""
+    for _, task in _tasks(reply):
+        task.update(task.pop("masked", {}))
+        for key in task.keys() & {"args", "kwargs"}:
+            text = str(task[key])
+            if (masked := mask_arguments(app, task["name"], text, parameters=())) != text:
+                task[key] = masked
 
 
 def _is_task(item: Any) -> bool:

@@ -28,6 +28,7 @@ from kombu.connection import Connection
 from kombu.entity import Exchange, Queue
 
 import greenworker
+from greenworker.app.masking import MaskedCall
 from greenworker.app.remote.commands import COUNT, ID, NAME, OPTION, YES_NO, Argument, NodeCommands
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.resources import resident_bytes
@@ -40,7 +41,7 @@ from greenworker.control.node import Node
 from greenworker.errors import BrokerError, GreenworkerError, MalformedMessage, StateFolderError
 from greenworker.execution.request import Request, Stage
 from greenworker.middleware.history import SCHEDULED, PastTask, chord_body, matches
-from greenworker.protocol.display import bounded_repr
+from greenworker.protocol.display import MAX_REPR_CHARS
 from greenworker.protocol.history import Query
 from greenworker.protocol.message import Limits, TaskMessage, decode_task
 from greenworker.protocol.stamps import stamps_of
@@ -72,7 +73,8 @@ PACKAGES = ("kombu", "amqp", "redis", "gevent", "eventlet", "greenlet")
 @commands.inspect
 def active(node: Node, safe: bool | None = None) -> Any:  # Celery's clients send ``safe``
     """List the running tasks."""
-    return [_describe(request, node.hostname) for request in _requests_in(node, "active")]
+    tasks = [_describe(request, node) for request in _requests_in(node, "active")]
+    return [task | task.get("masked", {}) for task in tasks] if safe else tasks
 
 
 @commands.inspect
@@ -82,7 +84,7 @@ def reserved(node: Node) -> Any:
     This includes tasks that are waiting for their rate limit.
     """
     return [
-        {**_describe(request, node.hostname), "waits_for": _waits_for(node, request)}
+        {**_describe(request, node), "waits_for": _waits_for(node, request)}
         for request in _requests_in(node, "reserved")
     ]
 
@@ -98,7 +100,7 @@ def scheduled(node: Node) -> Any:
         {
             "eta": request.message.eta.isoformat() if request.message.eta else None,
             "priority": TIMER_PRIORITY,
-            "request": _describe(request, node.hostname),
+            "request": _describe(request, node),
         }
         for request in _requests_in(node, "scheduled")
     ]
@@ -132,7 +134,7 @@ def _parked(node: Node, listed: set[tuple[str, str]]) -> Iterator[dict[str, Any]
             if key not in listed and not is_revoked:
                 listed.add(key)
                 route = {"exchange": "", "routing_key": queue, "priority": message.priority, "redelivered": False}
-                request = {**_describe_message(message, len(envelope.body), node.hostname), "delivery_info": route}
+                request = {**_describe_message(message, len(envelope.body), node), "delivery_info": route}
                 yield {"eta": message.eta.isoformat(), "priority": TIMER_PRIORITY, "request": request, "parked": True}
 
 
@@ -144,7 +146,7 @@ def query_task(node: Node, ids: Annotated[str | list[str], Argument(ID, "task id
     """
     wanted = {ids} if isinstance(ids, str) else set(ids)
     return {
-        request.id: (_state_of(request), _describe(request, node.hostname))
+        request.id: (_state_of(request), _describe(request, node))
         for request in node.ledger.at(*HELD_STAGES)
         if request.id in wanted
     }
@@ -254,10 +256,12 @@ def stacks(node: Node, ids: Annotated[list[str] | None, Argument(ID, "task ids",
 
 
 def _requests_in(node: Node, state: str) -> Iterator[Request]:
-    """Return the first MAX_LISTED_TASKS requests in this state."""
-    return itertools.islice(
-        (each for each in node.ledger.at(*HELD_STAGES) if _state_of(each) == state), MAX_LISTED_TASKS
-    )
+    """Yield the first MAX_LISTED_TASKS requests in this state, and let tasks run while they are described."""
+    pacer = Pacer()
+    requests = (each for each in node.ledger.at(*HELD_STAGES) if _state_of(each) == state)
+    for request in itertools.islice(requests, MAX_LISTED_TASKS):
+        yield request
+        pacer.step()
 
 
 def _state_of(request: Request) -> str:
@@ -269,11 +273,11 @@ def _state_of(request: Request) -> str:
     return "reserved" if request.stage in HELD_STAGES else "ready"
 
 
-def _describe(request: Request, hostname: str) -> dict[str, Any]:
+def _describe(request: Request, node: Node) -> dict[str, Any]:
     """Describe a task in the format of Celery's ``inspect active``."""
     running = request.stage is Stage.RUNNING
     return {
-        **_describe_message(request.message, request.delivery.size, hostname),
+        **_describe_message(request.message, request.delivery.size, node),
         "time_start": time.time() - (time.monotonic() - request.started_at) if running else None,
         "acknowledged": request.delivery.settled is not None,
         "delivery_info": request.delivery_info,
@@ -281,16 +285,25 @@ def _describe(request: Request, hostname: str) -> dict[str, Any]:
     }
 
 
-def _describe_message(message: TaskMessage, size: int, hostname: str) -> dict[str, Any]:
-    """Describe a task that has not started, whose body has ``size`` bytes. Long arguments become truncated text."""
-    in_full = size <= MAX_FULL_BODY_BYTES
+def _describe_message(message: TaskMessage, size: int, node: Node) -> dict[str, Any]:
+    """Describe a task that has not started, whose body has ``size`` bytes. Long arguments become truncated text.
+
+    Programs get the real arguments, as from Celery. If those have secrets, ``masked`` has what to show in their place.
+    """
+    call = MaskedCall(node.app, message)
+    arguments: dict[str, Any]
+    if size > MAX_FULL_BODY_BYTES:
+        arguments = dict(zip(("args", "kwargs"), call.texts(MAX_REPR_CHARS), strict=True))
+    else:
+        arguments = {"args": list(message.args), "kwargs": dict(message.kwargs)}
+        if masked := call.replacements():
+            arguments["masked"] = masked
     return {
         "id": message.id,
         "name": message.task,
-        "args": list(message.args) if in_full else message.argsrepr or bounded_repr(message.args),
-        "kwargs": dict(message.kwargs) if in_full else message.kwargsrepr or bounded_repr(message.kwargs),
+        **arguments,
         "type": message.task,
-        "hostname": hostname,
+        "hostname": node.hostname,
         "time_start": None,
         "acknowledged": False,
         "worker_pid": None,

@@ -12,6 +12,7 @@ from greenworker.base.units import DAY, HOUR, MINUTE
 from greenworker.broker.health import ServerHealth, StrayQueue
 from greenworker.diagnosis.facts import ErrorGroup, NodeFacts, TaskFacts
 from greenworker.diagnosis.vitals import NodeVitals, Point, TaskVitals
+from greenworker.protocol.redaction import mask_error
 from greenworker.settings.secrets import mask_url
 
 OK, UNKNOWN, WARNING, PROBLEM = LEVELS = "ok", "unknown", "warning", "problem"
@@ -169,8 +170,8 @@ def listing(names: Iterable[str]) -> str:
 
 
 def without_passwords(error: str) -> str:
-    """Mask the URLs in an error message. HTTP clients quote them whole, with the login and the query."""
-    return re.sub(r"\b[a-z][a-z0-9+]*://[^\s'\"]+", lambda url: mask_url(url[0]), error)
+    """Mask an error message, and the whole query of its URLs, because findings are shown without the token."""
+    return re.sub(r"\b[a-z][a-z0-9+]*://[^\s'\"]+", lambda url: mask_url(url[0]), mask_error(error))
 
 
 def max_running(count: int) -> Mapping[str, object]:

@@ -32,6 +32,7 @@ logger = logging.getLogger(__name__)
 _WRAPPERS = frozenset(
     {"greenworker", "celery", "ddtrace", "newrelic", "opentelemetry", "sentry_sdk", *sys.stdlib_module_names}
 )
+_STANDARD_LIBRARY = traceback.__file__.rpartition("/")[0] + "/"
 _LOOP_MODULES = ("asyncio.", "selectors", "greenworker.green.", "gevent.", "eventlet.")
 Location = tuple[str, int, str]  # a frame's file, line and function
 IMPORTING = ", importing "  # in a location, before the name of the module
@@ -46,6 +47,16 @@ def thread_stack(thread: int) -> list[FrameType]:
     The whole stack is read in a single C call, so the thread can neither return nor switch greenlets in the meantime.
     """
     return _walk(map(methodcaller("get", thread), islice(iter(sys._current_frames, None), 1)))
+
+
+def all_thread_stacks(without: int | None = None) -> list[list[FrameType]]:
+    """Return the ``thread_stack`` of each native thread."""
+    return [thread_stack(thread) for thread in without_gc(sys._current_frames) if thread != without]
+
+
+def locations_of(stack: Iterable[FrameType]) -> list[Location]:
+    """Return the file, line and function of each frame."""
+    return [(frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name) for frame in stack]
 
 
 def stack_from(frame: FrameType | None) -> list[FrameType]:
@@ -108,25 +119,43 @@ def blocking_hint(location: str) -> str:
 
 
 def blocking_location(stack: Sequence[FrameType], names: Sequence[str] = ()) -> str:
-    """Describe where a task blocks: the line in the task's body, which needs changing, and the innermost line.
+    """Describe where a task blocks: the line in its body, the project's innermost line, and the innermost of all."""
+    return locate_block(stack, names)[1]
+
+
+def locate_block(stack: Sequence[FrameType], names: Sequence[str] = ()) -> tuple[str, str]:
+    """Return the project's innermost line, which needs changing, and the ``blocking_location``.
 
     ``stack`` runs from the innermost frame to the executor's. The body is taken to be the outermost frame outside
     installed packages. If the project is installed too, it is the outermost frame that is not a known wrapper's. A
     function with one of ``names`` goes first, because the project's decorators are further out.
     """
     candidates = [frame for frame in reversed(stack) if not _is_wrapper(frame)] or [stack[0]]
-    own = [frame for frame in candidates if "-packages/" not in frame.f_code.co_filename] or candidates
+    own = [frame for frame in candidates if is_project_frame(frame)] or candidates
     named = [frame for name in names for frame in own if frame.f_code.co_name == name]
     unwrapped = [frame for frame in own if frame.f_code.co_name != "__call__"]  # a Task class's wraps the body
     body = (named or unwrapped or own[-1:])[0]
+    helper = next(frame for frame in stack if is_project_frame(frame) or _package(frame) == _package(body))
+    line = format_frame(helper)
     for frame, caller in reversed(list(pairwise(stack))):
         if frame.f_code.co_name == "<module>" and "importlib" in caller.f_code.co_filename:
-            return f"{format_frame(body)}{IMPORTING}{frame.f_globals.get('__name__')}"
-    return format_frame(body) if body is stack[0] else f"{format_frame(body)}, in {format_frame(stack[0])}"
+            location = f"{format_frame(body)}{IMPORTING}{frame.f_globals.get('__name__')}"
+            return location, location
+    return line, ", in ".join(map(format_frame, dict.fromkeys([body, helper, stack[0]])))
+
+
+def is_project_frame(frame: FrameType) -> bool:
+    """Return whether a frame's code is neither Python's, an installed package's, nor generated."""
+    path = frame.f_code.co_filename
+    return not (_is_wrapper(frame) or "-packages/" in path or path.startswith(("<", _STANDARD_LIBRARY)))
 
 
 def _is_wrapper(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).partition(".")[0] in _WRAPPERS
+    return _package(frame) in _WRAPPERS
+
+
+def _package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def format_stack(stack: Sequence[FrameType]) -> str:

@@ -15,6 +15,7 @@ from greenworker.base.retry_after import parse_retry_after
 from greenworker.errors import Retry
 from greenworker.limits.breaker import BreakerRule
 from greenworker.protocol.display import safe_str
+from greenworker.protocol.redaction import mask_error
 
 MAX_CAUSES = 20  # exceptions that are judged for one run
 MAX_TEXT = 200  # characters of an error or a key
@@ -50,7 +51,7 @@ def judge(rule: BreakerRule, error: BaseException, now: float, *, expected: bool
 
 def describe(error: BaseException) -> str:
     """Return the error as one short text for operators."""
-    return f"{type(error).__name__}: {safe_str(error)}"[:MAX_TEXT]
+    return f"{type(error).__name__}: {mask_error(safe_str(error))}"[:MAX_TEXT]
 
 
 def with_causes(error: BaseException) -> Iterator[BaseException]:

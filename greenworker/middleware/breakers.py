@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from greenworker.app.limits import limits_of
+from greenworker.app.masking import MaskedCall
 from greenworker.app.remote.breakers import count_held, open_breakers
 from greenworker.app.services import limit_store
 from greenworker.base import patterns
@@ -62,7 +63,8 @@ def report_of(name: str, limit: KeyedLimit, seen: Breaker, request: Request, out
     value = limit.key.value(message.args, message.kwargs, message.headers)
     key = "" if limit.key.kind == "task" else value if isinstance(value, str) else bounded_repr(value)
     runtime = time.monotonic() - request.started_at if request.started_at else 0.0
-    return RunReport(name, limit, seen, key[:MAX_TEXT], verdict.error, verdict.retry_after, runtime)
+    error = MaskedCall(request.task.app, message).error(verdict.error)
+    return RunReport(name, limit, seen, key[:MAX_TEXT], error, verdict.retry_after, runtime)
 
 
 def with_verdict(request: Request, outcome: Outcome) -> Outcome:

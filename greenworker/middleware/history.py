@@ -15,6 +15,7 @@ from datetime import datetime
 from itertools import takewhile
 from typing import Any, NamedTuple
 
+from greenworker.app.masking import MaskedCall
 from greenworker.app.task import Task
 from greenworker.app.task_keys import label_of, named_keys
 from greenworker.broker.delivery import Delivery
@@ -27,7 +28,7 @@ from greenworker.execution.request import Request
 from greenworker.execution.settlement import failure_if_lost
 from greenworker.protocol.display import RemoteValue, bounded_text, safe_str, shorten
 from greenworker.protocol.message import TaskMessage
-from greenworker.protocol.redaction import without_retry_arguments
+from greenworker.protocol.redaction import mask_error
 from greenworker.protocol.results import FAILURE, REJECTED, RETRY, REVOKED, SUCCESS
 
 SCHEDULED = "SCHEDULED"  # the state of a task that waits for its ETA
@@ -129,7 +130,7 @@ class TaskHistory(Middleware):
         if isinstance(exc, UnsignedMessage) or not (isinstance(task_id, str) and isinstance(name, str)):
             return  # an untrusted sender must not be able to forge a task's end
         past = PastTask(task_id, name, delivery.queue, REJECTED, 1, time.time(), exception=type(exc).__name__)
-        self._add_never_run(past._replace(error=shorten(safe_str(exc), MAX_ERROR_CHARS)), message)
+        self._add_never_run(past._replace(error=shorten(mask_error(safe_str(exc)), MAX_ERROR_CHARS)), message)
         if message is not None:
             self._add_followers(message, later_tasks(message.chain or ()), past._replace(state=FAILURE))
 
@@ -261,14 +262,15 @@ def unsuccessful(request: Request, outcome: Outcome, max_traceback_chars: int = 
         else:
             due = now
     runtime = request.runtime if was_timed(request) else None
+    call = MaskedCall(request.task.app, request.message)
     error_name = None
     error_text = None
     if error is not None:
         error_name = bounded_text(type(error).__name__, MAX_ERROR_CHARS)
-        error_text = shorten(without_retry_arguments(safe_str(error)), MAX_ERROR_CHARS)
+        error_text = shorten(call.error(safe_str(error)), MAX_ERROR_CHARS)
     traceback = None
     if outcome.traceback:
-        traceback = _end_of(without_retry_arguments(outcome.traceback), max_traceback_chars)
+        traceback = _end_of(call.error(outcome.traceback), max_traceback_chars)
     return PastTask(
         request.id,
         request.task.name,

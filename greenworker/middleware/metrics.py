@@ -12,6 +12,7 @@ from bisect import bisect_left
 from collections.abc import Mapping
 from typing import Any
 
+from greenworker.app.masking import MaskedCall
 from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import (
     Failed,
@@ -27,7 +28,6 @@ from greenworker.execution.outcome import (
 from greenworker.execution.request import Request
 from greenworker.protocol.display import bounded_text, safe_str, shorten
 from greenworker.protocol.metrics import BOUNDS, LENGTH, OUTCOME, OUTCOMES, RUN_SUM, UNFINISHED, WAIT, WAIT_SUM
-from greenworker.protocol.redaction import without_retry_arguments
 
 MAX_NAME_LENGTH = 200  # characters of an exception's class name
 _LABELS: Mapping[type[Outcome], str] = {
@@ -75,13 +75,13 @@ class TaskMetrics(Middleware):
         label = _LABELS[type(outcome)]
         numbers[OUTCOME + OUTCOMES.index(label)] += 1
         if label == "failed" and outcome.error is not None:
-            self._count_failure(request.message.task, outcome.error)
+            self._count_failure(request, outcome.error)
         return label not in UNFINISHED
 
-    def _count_failure(self, task: str, error: BaseException) -> None:
-        pair = bounded_text(type(error).__name__, MAX_NAME_LENGTH), task
+    def _count_failure(self, request: Request, error: BaseException) -> None:
+        pair = bounded_text(type(error).__name__, MAX_NAME_LENGTH), request.message.task
         found = self._failures.setdefault(pair, [0, 0.0, None])
         found[0] += 1
         found[1] = time.time()
         if self._texts:
-            found[2] = shorten(without_retry_arguments(safe_str(error)))
+            found[2] = shorten(MaskedCall(request.task.app, request.message).error(safe_str(error)))

@@ -117,6 +117,9 @@ def describe(request: Request, outcome: Outcome, *, shows_value: bool = True) ->
             reason = "it was terminated" if terminated else "the worker is shutting down"
             is_lost = failure_if_lost(request, outcome) is not outcome
             text = f"was interrupted: {reason}" if is_lost else f"is requeued to {request.delivery.queue}: {reason}"
+            channel = request.delivery.channel
+            if getattr(channel, "unavailable", channel.closed) and not is_lost:  # a source may reconnect by itself
+                text = f"was interrupted, and returns to its queue once the broker can be reached: {reason}"
     return text
 
 

@@ -16,6 +16,7 @@ from greenworker.base.records import record
 from greenworker.errors import MalformedMessage
 from greenworker.protocol.display import bounded_text
 from greenworker.protocol.message import BROKER_HEADERS, Envelope, decode_task
+from greenworker.protocol.redaction import mask_error
 from greenworker.protocol.redelivery import RETURNED, SENT_AGAIN
 
 REASON_HEADER = "x-greenworker-reason"
@@ -73,7 +74,7 @@ def dead_letter(
             neutralized[f"{WAS_PREFIX}{name}"] = properties[name]
         properties.pop(name, None)
     ours = {
-        REASON_HEADER: bounded_text(reason, MAX_REASON_CHARS),
+        REASON_HEADER: bounded_text(mask_error(reason), MAX_REASON_CHARS),
         KIND_HEADER: kind,
         QUEUE_HEADER: queue,
         AT_HEADER: at.isoformat(),
@@ -166,7 +167,9 @@ def read_dead_letter(envelope: Envelope, queue: str) -> DeadLetterInfo:
             task_id, task = message.id, message.task
         except MalformedMessage:
             pass  # probably why it was dead-lettered
-    return DeadLetterInfo(task_id or _fallback_id(envelope), task, [death, *_history(headers)])
+    deaths = [death, *_history(headers)]
+    masked = [replace(each, reason=mask_error(str(each.reason))) for each in deaths]  # older versions masked none
+    return DeadLetterInfo(task_id or _fallback_id(envelope), task, masked)
 
 
 def for_requeue(envelope: Envelope, info: DeadLetterInfo, sent_at: datetime) -> Envelope:

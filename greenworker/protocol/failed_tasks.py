@@ -30,7 +30,8 @@ class FailureDetails:
     """What the worker knew, so that readers need not decode the body, which may be a pickle.
 
     ``arguments`` is text that honours ``argsrepr``. ``expires`` is the task's own expiry, as Unix time. ``in_chord``
-    means that a chord has counted the failure.
+    means that a chord has counted the failure. ``parameters`` name the positional arguments, so that a reader can mask
+    them without the project. Up to 0.11.0, they were not stored, and no text was masked.
     """
 
     id: str
@@ -40,6 +41,7 @@ class FailureDetails:
     stamps: Sequence[str] = ()
     expires: float | None = None
     in_chord: bool = False
+    parameters: Sequence[str] | None = None
 
 
 def pack_failure(letter: Envelope, details: FailureDetails) -> bytes:
@@ -65,6 +67,7 @@ def unpack_failure(stored: bytes | str, queue: str) -> tuple[Envelope, DeadLette
             [str(stamp) for stamp in given["stamps"]],
             None if given["expires"] is None else float(given["expires"]),
             bool(given["in_chord"]),
+            [str(name) for name in given["parameters"]] if given.get("parameters") is not None else None,
         )
         letter = Envelope(body, content_type, encoding, headers, dict(properties))
     except Exception as exc:  # kombu's decoders for typed values may raise anything

@@ -158,8 +158,8 @@ class TaskSettings:
     mask_arguments: bool = setting(
         True,
         Boolean(),
-        "In the history and the dashboard, mask arguments whose names end in password, passwd, passphrase, secret, "
-        "token, api_key, access_key, private_key, secret_key, authorization or credentials.",
+        "In commands, the history and the dashboard, mask arguments whose names end in password, passwd, passphrase, "
+        "secret, token, api_key, access_key, private_key, secret_key, authorization or credentials.",
     )
     ignore_result: bool = setting(False, Boolean(), "Do not store results.")
     track_started: bool = setting(False, Boolean(), "Store the STARTED state when a task starts.")

@@ -22,7 +22,7 @@ import logging
 import os
 import signal
 import time
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -41,9 +41,10 @@ from greenworker.green.stacks import (
     IMPORTING,
     STANDARD_ERROR,
     blocking_hint,
-    blocking_location,
     describe_task,
     format_frame,
+    is_project_frame,
+    locate_block,
     log_without_locks,
     run_with_restart_native,
     thread_stack,
@@ -89,7 +90,7 @@ class BlockRecord:
     """A period in which one task, or other code, blocked the loop.
 
     ``id`` is the task's id, or empty if ``task`` is NO_TASK. ``location`` is the line in the task's body, plus the
-    innermost line if that differs.
+    project's innermost line and the innermost of all, if those differ.
     """
 
     task: str
@@ -104,6 +105,7 @@ class Sample(NamedTuple):
 
     task: str = ""
     id: str = ""
+    line: str = ""  # the project's innermost
     location: str = ""
     expired: bool = False  # its shutdown timeout has passed; only checked in a long block
     started_at: float = 0.0
@@ -124,12 +126,18 @@ class OngoingBlock:
     resumed_cpu: float = 0.0  # the loop's CPU time then, or else at the first sample
     computed: float = 0.0  # since then
     logged: bool = False
-    samples: Counter[str] = field(default_factory=Counter)  # by location
+    times: dict[str, dict[str, float]] = field(default_factory=dict)  # seconds by the project's line, and by location
+
+    def add(self, sample: Sample, seconds: float) -> None:
+        """Count the time since the previous sample. A call that holds the GIL gets only one, however long it takes."""
+        times = self.times.setdefault(sample.line, {})
+        times[sample.location] = times.get(sample.location, 0.0) + seconds
 
     @property
     def location(self) -> str:
-        """Where most samples found the task. The last one may only have caught the log line about its success."""
-        return max(self.samples, key=self.samples.__getitem__)
+        """Where the task spent most time. The last sample may only have caught the log line about its success."""
+        times = max(self.times.values(), key=lambda times: sum(times.values()))
+        return max(times, key=times.__getitem__)
 
     @property
     def description(self) -> str:
@@ -264,8 +272,8 @@ class BlockWatch:
         ongoing = self._ongoing
         if ongoing is not None and (ongoing.task, ongoing.id, ongoing.resumed_at) == (task, id, found.resumed_at):
             ongoing.computed = cpu - ongoing.resumed_cpu
+            ongoing.add(found, now - ongoing.seen)
             ongoing.seen = now
-            ongoing.samples[location] += 1
             self._log_ongoing(ongoing, location)
             return
         since = max(self._lag.due, self._free_at) if ongoing is None else ongoing.seen
@@ -278,7 +286,7 @@ class BlockWatch:
             began = got_at if got_at > since - BEAT_INTERVAL else since
             resumed_cpu = found.resumed_cpu or cpu
             self._ongoing = OngoingBlock(task, id, began, now, found.resumed_at, resumed_cpu, cpu - resumed_cpu)
-            self._ongoing.samples[location] += 1
+            self._ongoing.add(found, now - began)
 
     def _inspect_stack(self, stack: Sequence[FrameType], *, long: bool) -> Sample:
         body = find_request(stack)
@@ -288,7 +296,7 @@ class BlockWatch:
             return Sample(
                 request.task.name,
                 request.id,
-                blocking_location(stack[: executor + 1], _function_names(request.task)),
+                *locate_block(stack[: executor + 1], _function_names(request.task)),
                 expired=long and self._policy.expire(request),
                 started_at=request.started_at,
                 limit_at=NEVER if limits is None else limits.due_at,
@@ -297,7 +305,9 @@ class BlockWatch:
             )
         if not stack or str(stack[0].f_globals.get("__name__")).partition(".")[0] == self._backend.name:
             return Sample()
-        return Sample(NO_TASK, "", format_frame(stack[0]), expired=long and self._policy.expire(None))
+        line = format_frame(next(filter(is_project_frame, stack), stack[0]))
+        location = ", in ".join(dict.fromkeys([line, format_frame(stack[0])]))
+        return Sample(NO_TASK, "", line, location, expired=long and self._policy.expire(None))
 
     def _log_ongoing(self, ongoing: OngoingBlock, location: str) -> None:
         """Log a long block while it is in progress, since it may never end. ``location`` is where it is now."""

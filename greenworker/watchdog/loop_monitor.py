@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 import logging
 import traceback
+from collections import Counter
 from collections.abc import Sequence
 from itertools import takewhile
 from types import FrameType
@@ -17,12 +18,14 @@ from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Request, Stage
 from greenworker.green.base import Backend
 from greenworker.green.stacks import Location, awaited, get_local, stack_from, with_coroutine
+from greenworker.green.thread_jobs import job_stacks
 from greenworker.watchdog.blocking import BlockPolicy, BlockWatch
 from greenworker.watchdog.lag import WINDOW, Lag, percentile
 
 logger = logging.getLogger(__name__)
 
 SHOWN_TASKS = 20  # task names logged per distinct stack
+SHOWN_THREADS = 10  # distinct stacks of a task's threads
 NO_LOOP = "not known: only the gevent and eventlet pools have an event loop to watch"
 
 
@@ -95,8 +98,12 @@ class LoopWatch:
         ]
 
     def stack_of(self, request: Request) -> str:
-        """Format a task's stack like a traceback, outermost frame first. Return "" if it is not running."""
-        return "".join(traceback.format_list([traceback.FrameSummary(*each) for each in reversed(locations(request))]))
+        """Format the stacks of a task and its threads like tracebacks. Return "" if it is not running."""
+        threads = job_stacks(request.run) if request.child is None else request.child.thread_stacks
+        text = _format(locations(request))
+        for stack, count in Counter(map(tuple, threads)).most_common(SHOWN_THREADS):
+            text += f"  In {count} of its {len(threads)} thread(s):\n{_format(stack)}"
+        return text
 
     def log_stacks(self) -> None:
         """Log the stacks of all running tasks. Tasks with the same stack share one entry."""
@@ -125,6 +132,10 @@ class LoopWatch:
     def _wake(self) -> None:
         self.lag.wake()
         self.blocks.wake()
+
+
+def _format(stack: Sequence[Location]) -> str:
+    return "".join(traceback.format_list([traceback.FrameSummary(*each) for each in reversed(stack)]))
 
 
 def locations(request: Request) -> Sequence[Location]:

@@ -45,6 +45,7 @@ from greenworker.green.fork_watch import watch_forks
 from greenworker.green.forking import MainInterrupter
 from greenworker.green.patching import call_when_imported
 from greenworker.green.stacks import thread_stack, with_coroutine
+from greenworker.green.thread_jobs import other_thread_stacks
 from greenworker.integrations.django.limited_connections import retry_refused_connections
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.forking import close_django_connections, flush_libraries
@@ -337,7 +338,7 @@ class ChildWorker:
             body = list(takewhile(lambda location: location[0] not in BODY_CALLER_FILES, stack))
             if len(body) < len(stack):  # otherwise the project has patched this process, and that is the timer's own
                 with suppress(OSError):  # the worker has died
-                    self.send(ReportKind.STACK, (run.number, body))
+                    self.send(ReportKind.STACK, (run.number, body, other_thread_stacks(thread)))
 
     def _make_request(self, job: Job) -> Request:
         settings = self._app.settings

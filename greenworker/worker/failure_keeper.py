@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from greenworker.app.app import App
+from greenworker.app.masking import MaskedCall
 from greenworker.app.services import failed_store
 from greenworker.app.task_sections import keep_failed_for
 from greenworker.base.clock import Clock
@@ -29,7 +30,7 @@ from greenworker.execution.links import later_tasks
 from greenworker.execution.outcome import Failed, Outcome, Rejected, TimedOut
 from greenworker.execution.request import Request
 from greenworker.protocol.dead_letters import dead_letter, without_body
-from greenworker.protocol.display import MAX_REPR_CHARS, bounded_repr, bounded_text, safe_str, shorten
+from greenworker.protocol.display import MAX_REPR_CHARS, safe_str, shorten
 from greenworker.protocol.failed_tasks import FailureDetails, pack_failure
 from greenworker.protocol.message import as_sent
 from greenworker.protocol.stamps import stamps_of
@@ -113,25 +114,25 @@ class FailureKeeper:
 
     def _encode(self, request: Request, outcome: Outcome) -> bytes:
         message, error = request.message, outcome.error
+        call = MaskedCall(self._app, message)
         letter = dead_letter(
             as_sent(request.delivery.envelope),
             queue=request.delivery.queue,
-            reason=safe_str(error),
+            reason=call.error(safe_str(error)),
             kind=type(error).__name__,
             at=self._clock.utcnow(),
             hostname=self._hostname,
             tries=message.retries + 1,
         )
-        args = bounded_repr(message.args) if message.argsrepr is None else message.argsrepr
-        kwargs = bounded_repr(message.kwargs) if message.kwargsrepr is None else message.kwargsrepr
         details = FailureDetails(
             message.id,
             message.task,
-            f"{bounded_text(args, MAX_REPR_CHARS)} {bounded_text(kwargs, MAX_REPR_CHARS)}".removesuffix(" {}"),
-            shorten(outcome.traceback, MAX_TRACEBACK_CHARS),
+            " ".join(call.texts(MAX_REPR_CHARS)).removesuffix(" {}"),
+            shorten(call.error(outcome.traceback), MAX_TRACEBACK_CHARS),
             stamps_of(message),
             None if message.expires is None else message.expires.timestamp(),
             in_chord=any(map(is_part, (message, *later_tasks(message.chain or ())))),
+            parameters=call.parameters,
         )
         return pack_failure(letter if len(letter.body) <= MAX_BODY_BYTES else without_body(letter), details)
 

@@ -14,10 +14,10 @@ import os
 import time
 from collections import defaultdict, deque
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any
 
 from greenworker.app.app import App
+from greenworker.app.masking import MaskedCall
 from greenworker.app.services import history_store
 from greenworker.app.task_sections import history_for
 from greenworker.base.threads import LoopThread, yield_to_hub
@@ -28,11 +28,10 @@ from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.execution.request import Request
 from greenworker.middleware.costs import NewCosts, TaskCosts, add_run_time, wait_error_of, wait_of
 from greenworker.middleware.history import PastTask, TaskHistory, unsuccessful, was_timed
-from greenworker.protocol.display import bounded_repr, bounded_text
+from greenworker.protocol.display import bounded_text
 from greenworker.protocol.history import FIELDS, PERIODS, RUNS, SHORT_PERIOD, SPANS, PeriodCosts, pack, term, terms_of
 from greenworker.protocol.message import TaskMessage
 from greenworker.service.handover import Handover
-from greenworker.worker.masking import mask_arguments
 
 logger = logging.getLogger(__name__)
 
@@ -126,9 +125,7 @@ class HistoryWriter(Middleware):
         elif lifetime:
             fields = {**task._asdict(), "node": self._hostname}
             if call is not None:
-                if call.args and task.name not in self._app.tasks and self._app.settings.task.mask_arguments:
-                    call = replace(call, argsrepr="(...)")  # without their names, any of them may be a secret
-                fields["arguments"] = mask_arguments(self._app, task.name, _arguments(call))
+                fields["arguments"] = self._arguments(call)
             self._pending.append((lifetime, [fields.get(name) for name in FIELDS]))
 
     def _row(self, request: Request, outcome: Outcome) -> Sequence[Any]:
@@ -154,8 +151,12 @@ class HistoryWriter(Middleware):
         return (
             *(message.id, message.task, state, message.parent_id, keys, message.root_id),
             *(request.delivery.queue, self._hostname, message.retries + 1, round(time.time(), 3), waited, runtime),
-            *(mask_arguments(self._app, message.task, _arguments(message)), *ending, costs),
+            *(self._arguments(message), *ending, costs),
         )
+
+    def _arguments(self, message: TaskMessage) -> str:
+        texts = MaskedCall(self._app, message).texts(MAX_ARGUMENT_CHARS)
+        return " ".join(text for text in texts if text not in ("()", "[]", "{}"))
 
     # --- in its thread ----------------------------------------------------------------------------------------------
 
@@ -227,11 +228,3 @@ class HistoryWriter(Middleware):
                 "but too slow, set [task] history = no for the busiest task names",
                 reason if isinstance(reason, GreenworkerError | str) else repr(reason),
             )
-
-
-def _arguments(message: TaskMessage) -> str:
-    """Return a short form of the arguments. A sender may have given its own, to hide secrets."""
-    args = bounded_repr(message.args, MAX_ARGUMENT_CHARS) if message.argsrepr is None else message.argsrepr
-    kwargs = bounded_repr(message.kwargs, MAX_ARGUMENT_CHARS) if message.kwargsrepr is None else message.kwargsrepr
-    texts = (bounded_text(text, MAX_ARGUMENT_CHARS) for text in (args, kwargs) if text not in ("()", "[]", "{}"))
-    return " ".join(texts)

@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 
+from greenworker.broker.source import Source
 from greenworker.consumer.consumer import Consumer
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.outcome import Requeued
@@ -59,6 +60,9 @@ class Shutdown:
         """
         self.requeued = 0
         self._acked: list[Request] = []  # of ``requeued``: those that were running, and will not be redelivered
+        self._unacked: list[Request] = []  # of ``requeued``: the others that were running
+        self._unreturned = 0  # of ``_unacked``: those that are not settled, or whose connection was lost
+        self._source: Source | None = None  # the last one
         self._unstored = 0  # of ``requeued``: those that were acked early and have finished, but are not settled
         self._consumer = consumer
         self._running = running
@@ -93,7 +97,11 @@ class Shutdown:
         succeeded = sum(request.has_succeeded for request in self._acked)
         lost = len(self._acked) - succeeded
         finished = self._unstored + succeeded
-        text = f"{self.requeued - lost - finished} running task(s) requeued"
+        is_cut_off = self._source is not None and not self._source.has_closed_cleanly
+        returned = 0 if is_cut_off else len(self._unacked) - self._unreturned
+        text = f"{returned} running task(s) requeued"
+        if (unsettled := self.requeued - returned - lost - finished) > 0:
+            text += f", and {unsettled} left unsettled, which the broker will redeliver"
         if lost:
             text += f", and {lost} lost because they were acked early"
         if finished:
@@ -124,8 +132,7 @@ class Shutdown:
         if request is not None and not isinstance(request.stopping, Requeued):
             request.stopping = Requeued()
             self.requeued += 1
-            if acked:
-                self._acked.append(request)
+            (self._acked if acked else self._unacked).append(request)
         return True
 
     def _deadline(self, *, acked: bool) -> float:
@@ -191,6 +198,9 @@ class Shutdown:
                 self._requeue(acked=True)
             self._wait_for_loop()
         finally:
+            deliveries = [each.delivery for each in self._unacked]
+            self._unreturned = sum(each.settled is None or each.channel.closed for each in deliveries)
+            self._source = self._consumer.source
             self._exit_within(IDLE_TIMEOUT + HANG_TIMEOUT)
             self._consumer.stop()
 
@@ -221,8 +231,9 @@ class Shutdown:
 
     def _requeue(self, *, acked: bool) -> None:
         """Requeue running tasks. With ``acked``, also terminate early-acked ones, which are then lost."""
+        uncounted = [each for each in self._ledger.at(Stage.RUNNING) if not isinstance(each.stopping, Requeued)]
+        self._unacked += [each for each in uncounted if each.delivery.settled is None]
         if acked:
-            uncounted = [each for each in self._ledger.at(Stage.RUNNING) if not isinstance(each.stopping, Requeued)]
             self._acked += [each for each in uncounted if each.delivery.settled is not None]
         count = self._running.requeue(acked=acked)
         self.requeued += count

@@ -12,6 +12,7 @@ from greenworker.app.remote.commands import DEFAULT_TIMEOUT
 from greenworker.app.remote.control import Control
 from greenworker.app.remote.survey import NodeReport, ask_some
 from greenworker.protocol.history import Query
+from greenworker.protocol.redaction import with_masked_errors
 
 _CELERY_STATES = {"active": "STARTED", "reserved": "RECEIVED", "scheduled": "SCHEDULED"}
 _UNKNOWN = {
@@ -82,7 +83,7 @@ def ask_costs(control: Control, nodes: Mapping[str, NodeReport], *, recent: bool
 
 def _entries_of(replies: Mapping[str, Any]) -> list[dict[str, Any]]:
     lists = {node: reply for node, reply in replies.items() if isinstance(reply, list)}
-    return [{**_UNKNOWN, **entry, "node": node} for node, reply in lists.items() for entry in reply]
+    return [{**_UNKNOWN, **with_masked_errors(entry), "node": node} for node, reply in lists.items() for entry in reply]
 
 
 def _from_celery(state: str, task: Mapping[str, Any]) -> dict[str, Any]:

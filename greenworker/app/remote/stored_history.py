@@ -21,6 +21,7 @@ from greenworker.base.threads import Pacer
 from greenworker.broker.history import HistoryStore
 from greenworker.protocol.costs import add_costs, breakdown_of, describe_tasks, summary_of
 from greenworker.protocol.history import FIELDS, PERIODS, RUNS, SHORT_PERIOD, SPANS, PeriodCosts, Query, term, unpack
+from greenworker.protocol.redaction import with_masked_errors
 
 logger = logging.getLogger(__name__)
 
@@ -159,4 +160,4 @@ def _with_breakdown(entry: dict[str, Any]) -> dict[str, Any]:
     costs = entry.pop("costs")
     entry["wait_error"] = costs.pop("wait_error", None) if costs else None
     breakdown = breakdown_of({**costs, "seconds": entry["runtime"]}) if costs else None
-    return {**entry, "breakdown": breakdown}
+    return {**with_masked_errors(entry), "breakdown": breakdown}

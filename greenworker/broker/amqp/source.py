@@ -157,6 +157,7 @@ class AmqpSource(Source):
         if not self.closed:
             try:
                 self._close_gracefully()
+                self.has_closed_cleanly = True
             except (OSError, AMQPError, BrokerError) as exc:
                 logger.debug("Error while closing the broker connection: %s", exc)
         self._mark_closed()

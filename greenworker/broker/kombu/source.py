@@ -207,6 +207,7 @@ class KombuSource(Source):
                     message.requeue()  # not every transport requeues when its channel closes
                 self._unsettled.clear()
                 self._channel.close()
+                self.has_closed_cleanly = True
             except errors as exc:
                 logger.debug("Error while closing the broker connection: %s", exc)
         self.closed = True

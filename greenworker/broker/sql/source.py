@@ -269,6 +269,7 @@ class SqlSource(Source):
             self._write_outbox(timeout=OUTBOX_TIMEOUT)
             self.closed = True
             self._end_session()
+            self.has_closed_cleanly = True
         except self.store_errors as exc:
             level = logging.WARNING if self._tags else logging.DEBUG
             logger.log(level, "Cannot requeue unacked messages; they are redelivered when their lease expires: %s", exc)

@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 from typing import Any, TypeVar
 
 from greenworker.app.app import App
+from greenworker.app.masking import masked_content, masked_headers, parameters_of
 from greenworker.app.remote.dead_letters import (
     CHUNK,
     FoundDeadLetter,
@@ -48,7 +49,7 @@ MIN_REASON_CHARS = 20
 MIN_WIDTH_FOR_TIMES = 120  # of the terminal; a narrower list has room only for ages
 Item = TypeVar("Item")  # a dead letter, with or without its parsed headers
 Found = TypeVar("Found", bound=FoundDeadLetter)
-MoreFields = Sequence[Mapping[str, str]]  # for each message, if any
+MoreFields = Sequence[Mapping[str, Any]]  # for each message, if any
 _NOT_SHOWN = BROKER_HEADERS | {"argsrepr", "kwargsrepr"}
 
 DESCRIPTION = """\
@@ -56,7 +57,7 @@ Manage the dead-letter queues (NAME.dead) of [worker] queues (-Q). They hold mes
 not signed, were rejected by their task, or repeatedly crashed the worker process.
 
   list          show one line per message: task, time, attempts and reason
-  show ID...    show all details: arguments, headers and dead-letter history
+  show ID...    show all details: arguments, headers and dead-letter history, with secrets masked
   retry ID...   requeue messages, unchanged, to their original queue
   drop ID...    delete messages permanently, after confirmation
 
@@ -99,6 +100,7 @@ def add_flags(parser: argparse.ArgumentParser, *, reason: str, asking: str) -> N
         help=f"maximum number of messages (default for list: {DEFAULT_LIST_LIMIT})",
     )
     parser.add_argument("--json", action="store_true", help="print one JSON object per line (list, show)")
+    parser.add_argument("--unmasked", action="store_true", help="also print the secret and hidden arguments (show)")
     parser.add_argument("-f", "--force", action="store_true", help=f"do not ask for confirmation ({asking})")
     add_arguments(parser, shown=SHOWN_WITH_QUEUES)
 
@@ -200,12 +202,13 @@ def _list(app: App, found: Sequence[FoundDeadLetter], namespace: argparse.Namesp
 
 
 def _show(app: App, found: Sequence[FoundDeadLetter], namespace: argparse.Namespace) -> int:
-    dead_letters = [(each.content, each.letter.envelope) for each in found]
+    project = use_project_zone(COMMAND, namespace) or app
+    infos = [each.content for each in found]
+    contents = [shown_content(app, each, parameters_of(project, each.content.task), namespace) for each in found]
     if namespace.json:
-        print_json([info for info, _ in dead_letters], [envelope for _, envelope in dead_letters])
+        print_json(infos, contents)
     else:
-        use_project_zone(COMMAND, namespace)
-        show_details(Console(), dead_letters)
+        show_details(Console(), infos, contents)
     return EXIT_OK
 
 
@@ -258,16 +261,11 @@ READ_ONLY_ACTIONS = {"list", "show"}
 # --- printing ---------------------------------------------------------------------------------------------------------
 
 
-def print_json(
-    dead_letters: Sequence[DeadLetterInfo], envelopes: Sequence[Envelope] = (), more: MoreFields = ()
-) -> None:
-    """Print one line of JSON per dead letter. With ``envelopes``, include the messages themselves."""
+def print_json(dead_letters: Sequence[DeadLetterInfo], more: MoreFields = ()) -> None:
+    """Print one line of JSON per dead letter."""
     for index, info in enumerate(dead_letters):
         death, *history = [asdict(each) for each in info.deaths]
         fields = {"id": info.id, "task": info.task, **death, "history": history, **(more[index] if more else {})}
-        if envelopes:
-            envelope = envelopes[index]
-            fields |= {"headers": envelope.headers, "properties": envelope.properties, **content_of(envelope)}
         print(json.dumps(fields, default=str))
 
 
@@ -299,23 +297,34 @@ def _cells(info: DeadLetterInfo, id_chars: int, with_queue: bool, width: int) ->
     return [one_line(cell) for cell in [*cells, f"{death.kind}: {death.reason}"]]
 
 
-def show_details(
-    console: Console, dead_letters: Sequence[tuple[DeadLetterInfo, Envelope]], more: MoreFields = ()
-) -> None:
+def show_details(console: Console, dead_letters: Sequence[DeadLetterInfo], contents: MoreFields) -> None:
     """Print the full details of each dead letter."""
-    for index, (info, envelope) in enumerate(dead_letters):
+    for info, content in zip(dead_letters, contents, strict=True):
         console.print(Text(f"{info.task or 'no task'}  {info.id}", "bold"))
         table = Table("", "", gap=2)
         table.columns[0].no_wrap = True
         for number, death in enumerate(info.deaths):
             table.add_row(Text("previously" if number else "reason", "dim"), multiline(_describe(death)))
-        headers = {name: value for name, value in envelope.headers.items() if not _is_redundant(name, value)}
-        rows = {**content_of(envelope), "content type": envelope.content_type, "properties": dict(envelope.properties)}
-        for name, value in {**rows, "headers": headers, **(more[index] if more else {})}.items():
+        headers = {name: value for name, value in content["headers"].items() if not _is_redundant(name, value)}
+        for name, value in {**content, "headers": headers}.items():
             text = value if isinstance(value, str) else pprint.pformat(value, width=max(40, console.width - 16))
-            table.add_row(Text(name, "dim"), multiline(text))
+            table.add_row(Text(name.replace("_", " "), "dim"), multiline(text))
         console.print(table)
         console.print()
+
+
+def shown_content(
+    app: App, found: FoundDeadLetter, parameters: Sequence[str], namespace: argparse.Namespace
+) -> dict[str, Any]:
+    """Return the fields of a message for ``show``. Unless --unmasked is given, one with a secret becomes text."""
+    envelope = found.letter.envelope
+    content = content_of(envelope)
+    headers = dict(envelope.headers)
+    if not namespace.unmasked:
+        content = masked_content(app, envelope, content, parameters)
+        headers = masked_headers(app, headers, parameters)
+    properties = dict(envelope.properties)
+    return {**content, "content_type": envelope.content_type, "properties": properties, "headers": headers}
 
 
 def content_of(envelope: Envelope) -> dict[str, Any]:

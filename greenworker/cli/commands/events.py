@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from greenworker.app.masking import HasTasks, mask_arguments
 from greenworker.app.remote.events import Events
 from greenworker.base.clock import Clock, SystemClock
 from greenworker.cli.output import one_line
@@ -20,6 +21,7 @@ from greenworker.cli.replies import format_elapsed
 from greenworker.cli.terminal import Console, Group, Renderable, Table, Text
 from greenworker.cli.values import format_time, positive_int
 from greenworker.errors import EXIT_OK
+from greenworker.protocol.redaction import with_masked_errors
 from greenworker.settings.command_line import add_arguments
 from greenworker.settings.secrets import mask
 
@@ -71,7 +73,7 @@ def run(namespace: argparse.Namespace) -> int:
     try:
         if namespace.json:
             for event in itertools.islice(events, namespace.limit):
-                print(json.dumps(event, ensure_ascii=False), flush=True)
+                print(json.dumps(_masked(app, event), ensure_ascii=False), flush=True)
         elif namespace.dump or not Console().is_terminal:
             names = TaskNames()
             for event in itertools.islice(events, namespace.limit):
@@ -82,6 +84,11 @@ def run(namespace: argparse.Namespace) -> int:
     except KeyboardInterrupt:
         pass  # the normal way to exit this command
     return EXIT_OK
+
+
+def _masked(app: HasTasks, event: Mapping[str, Any]) -> dict[str, Any]:
+    keys = [key for key in ("args", "kwargs") if isinstance(event.get(key), str)]
+    return with_masked_errors(event) | {key: mask_arguments(app, str(event.get("name")), event[key]) for key in keys}
 
 
 def _watch(events: Events, limit: int | None) -> None:
@@ -255,5 +262,6 @@ def format_event(event: Mapping[str, Any], *, is_brief: bool = False) -> str:
         at = time.strftime("%H:%M:%S", time.localtime(moment)) if is_brief else format_time(moment)
     except (KeyError, TypeError, ValueError, OverflowError, OSError):  # missing or invalid timestamp
         at = "??:??:??"
+    event = with_masked_errors(event)
     words = [event.get(key) for key in ("name", "exception", "uuid", "hostname")]
     return " ".join([at, f"{event['type']:<16}", *(" ".join(str(word).split()) for word in words if word)])

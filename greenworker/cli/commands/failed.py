@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 
 from greenworker.app.app import App
+from greenworker.app.masking import mask_arguments, parameters_of
 from greenworker.app.remote.failed_tasks import FailedTask, RetryPlan, drop_failed, find_failed
 from greenworker.app.remote.survey import queues_to_search
 from greenworker.app.services import failed_store, revoke_store
@@ -20,6 +21,7 @@ from greenworker.cli.terminal import Console
 from greenworker.cli.values import empty_span_hint, past_time
 from greenworker.errors import EXIT_OK
 from greenworker.execution.revocations import STORE_TIMEOUT, Revocations
+from greenworker.protocol.redaction import mask_error
 from greenworker.settings.secrets import mask
 
 COMMAND = "failed"
@@ -31,7 +33,7 @@ DESCRIPTION = """\
 Manage the tasks that have failed for good or timed out. Workers keep them on the broker for [task] keep_failed.
 
   list          show one line per task: time, attempts, arguments and error
-  show ID...    show all details: arguments, headers and traceback
+  show ID...    show all details: arguments, headers and traceback, with secrets masked
   retry ID...   send tasks again, with the same id and arguments, and their retries reset
   drop ID...    delete tasks permanently, after confirmation
 
@@ -82,7 +84,7 @@ def run(namespace: argparse.Namespace) -> int:
             return dead.EXIT_NOT_FOUND
         if action in dead.READ_ONLY_ACTIONS:
             stack.close()  # other readers wait for us, and a pager may take long
-            code = _print(found, namespace, in_full=action == "show")
+            code = _print(app, found, namespace, in_full=action == "show")
         else:
             code = _change(app, queues, stack, found, namespace, retry=action == "retry")
     if total > limit:
@@ -118,20 +120,22 @@ def _matches(task: FailedTask, ids: Sequence[str], namespace: argparse.Namespace
     return namespace.match in json.dumps(values, ensure_ascii=False, default=str)
 
 
-def _print(found: Sequence[FailedTask], namespace: argparse.Namespace, *, in_full: bool) -> int:
-    infos, envelopes = [task.content for task in found], [task.letter.envelope for task in found]
-    more = [{"arguments": task.details.arguments, "traceback": task.details.traceback} for task in found]
+def _print(app: App, found: Sequence[FailedTask], namespace: argparse.Namespace, *, in_full: bool) -> int:
+    project = use_project_zone(COMMAND, namespace) if in_full or not namespace.json else None
+    infos, more = [task.content for task in found], []
+    for task in found:
+        details = task.details
+        parameters = parameters_of(project or app, details.task) if details.parameters is None else details.parameters
+        fields = dead.shown_content(app, task, parameters, namespace) if in_full else {}
+        if namespace.json or "args" not in fields:  # otherwise those are shown in full
+            fields["arguments"] = mask_arguments(app, details.task, details.arguments, parameters)
+        more.append({**fields, "traceback": mask_error(details.traceback)})
     if namespace.json:
-        dead.print_json(infos, envelopes if in_full else (), more)
-        return EXIT_OK
-    use_project_zone(COMMAND, namespace)
-    if in_full:
-        for fields, envelope in zip(more, envelopes, strict=True):
-            if "args" in dead.content_of(envelope):  # then those are shown in full
-                del fields["arguments"]
-        dead.show_details(Console(), list(zip(infos, envelopes, strict=True)), more)
+        dead.print_json(infos, more)
+    elif in_full:
+        dead.show_details(Console(), infos, more)
     else:
-        dead.show_list(Console(), infos, [task.details.arguments for task in found])
+        dead.show_list(Console(), infos, [fields["arguments"] for fields in more])
     return EXIT_OK
 
 

@@ -34,6 +34,7 @@ from greenworker.middleware.history import SCHEDULED, WAITING
 from greenworker.protocol.costs import PARTS, REST
 from greenworker.protocol.display import bounded_repr, safe_str, shorten
 from greenworker.protocol.history import Query
+from greenworker.protocol.redaction import mask_error
 from greenworker.protocol.results import (
     IGNORED,
     READY_STATES,
@@ -162,7 +163,7 @@ class TaskSearch:
         }
         task |= _from_history(history)
         stored = self._read(lambda: app.results.get(self._id))
-        task |= _from_backend(stored, task["state"])
+        task |= _from_backend(stored, task["state"], task["exception"])
         task["progress"] = None if task["state"] in READY_STATES else progress_of(stored)
         if task["state"] in {UNKNOWN, RETRY}:
             task |= self._parked(found) or self._set_aside(found)
@@ -274,8 +275,8 @@ def _from_history(history: list[dict[str, Any]]) -> dict[str, Any]:
     return {key: latest[key] for key in ("state", *FIELDS)}
 
 
-def _from_backend(stored: ResultMeta | None, state: str) -> dict[str, Any]:
-    """Return what the stored result adds to a task that the workers know in ``state``."""
+def _from_backend(stored: ResultMeta | None, state: str, exception: str | None) -> dict[str, Any]:
+    """Return what the stored result adds to a task that the workers know in ``state``, with ``exception``."""
     if stored is None or state in {STARTED, RECEIVED}:
         return {}
     if state not in {UNKNOWN, stored.status} and stored.status not in READY_STATES:
@@ -284,11 +285,11 @@ def _from_backend(stored: ResultMeta | None, state: str) -> dict[str, Any]:
     task: dict[str, Any] = (
         {} if state in {stored.status, REJECTED} else dict.fromkeys(("node", "attempt", "at", "runtime", "due"))
     )
-    if isinstance(stored.result, BaseException):
-        task |= {"exception": type(stored.result).__name__, "error": shorten(safe_str(stored.result))}
-        task |= {"traceback": stored.traceback} if stored.traceback else {}
-    else:
+    if not isinstance(stored.result, BaseException):
         task["result"] = bounded_repr(stored.result)
+    elif (stored.status, type(stored.result).__name__) != (state, exception):  # only workers know the masked values
+        task |= {"exception": type(stored.result).__name__, "error": shorten(mask_error(safe_str(stored.result)))}
+        task |= {"traceback": mask_error(stored.traceback)} if stored.traceback else {}
     return {**task, "state": stored.status}
 
 

@@ -64,7 +64,7 @@ class ReportKind(enum.IntEnum):
     BODY_ENDED = 2  # likewise, and for a body that was told to stop or has links; with Request.has_succeeded
     EVENT = 3  # with the event's type and fields
     DONE = 4  # with a flattened JobResult
-    STACK = 5  # with the job's number and the locations of its body, every few seconds
+    STACK = 5  # with the job's number and the locations of its body and of its threads, every few seconds
     OBSERVED = 6  # with the job's number and an Observation
     OBSTACLE = 7  # with the job's number and a reason against green threads: the task has forked, for example
     PAUSED = 8  # the time limits stop while the run is examined

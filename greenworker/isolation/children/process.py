@@ -82,6 +82,7 @@ class ChildProcess:
         self.index = index
         self.usage: Usage | None = None
         self.stack: Sequence[Location] = ()  # of its running task, innermost first, if that has run for a few seconds
+        self.thread_stacks: Sequence[Sequence[Location]] = ()  # likewise, of the threads that work for that task
         self.names: set[str] = set()  # of the tasks that it has run
         self._services = services
         self._number = 0  # of the current or next job
@@ -138,6 +139,7 @@ class ChildProcess:
             outcome = handoff_failure(request, exc)
         finally:
             self.has_job, self.stack, self._interim = False, (), None
+            self.thread_stacks = ()
             self._cancel_timers()
             self._is_interrupted = False
         outcome = handoff.conclude(request, outcome, state)
@@ -191,7 +193,7 @@ class ChildProcess:
         elif value[0] != self._number:  # from a thread that has outlived its task
             return
         elif kind == ReportKind.STACK:
-            self.stack = value[1]
+            _, self.stack, self.thread_stacks = value
         elif kind == ReportKind.OBSTACLE:
             self.obstacles.add(value[1])
         elif (report := current_report()) is not None:

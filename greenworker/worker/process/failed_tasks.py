@@ -9,12 +9,12 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from greenworker.app.app import App
+from greenworker.app.masking import mask_arguments
 from greenworker.app.remote.failed_tasks import FailedTask, RetryPlan, drop_failed, find_failed, reason_to_skip
 from greenworker.broker.failed_tasks import MAX_TASKS
 from greenworker.execution.revocations import Revocations
 from greenworker.protocol.metrics import MAX_SERIES
-from greenworker.protocol.redaction import without_retry_arguments
-from greenworker.worker.masking import mask_arguments
+from greenworker.protocol.redaction import mask_error
 
 
 class FailedQueries:
@@ -74,10 +74,10 @@ def _describe(app: App, task: FailedTask) -> dict[str, Any]:
     return {
         "id": details.id,
         "name": details.task,
-        "arguments": mask_arguments(app, details.task, details.arguments),
+        "arguments": mask_arguments(app, details.task, details.arguments, details.parameters),
         "exception": death.kind,
-        "error": without_retry_arguments(death.reason),
-        "traceback": details.traceback and without_retry_arguments(details.traceback),
+        "error": death.reason,
+        "traceback": mask_error(details.traceback),
         "at": task.at,
         "queue": death.queue,
         "node": death.hostname,

@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from greenworker.app.masking import MaskedCall
 from greenworker.app.remote.dead_letters import (
     CHUNK,
     FoundDeadLetter,
@@ -29,12 +30,11 @@ from greenworker.execution.request import Request, Stage
 from greenworker.green.stacks import format_stack, thread_stack
 from greenworker.middleware.costs import NewCosts
 from greenworker.protocol.dead_letters import has_body
-from greenworker.protocol.display import bounded_repr, bounded_text
+from greenworker.protocol.display import bounded_text
 from greenworker.protocol.metrics import MAX_SERIES
 from greenworker.results.progress import progress_of
 from greenworker.settings.urls import NO_RESULTS, is_rpc
 from greenworker.watchdog.preemption import find_request
-from greenworker.worker.masking import mask_arguments
 from greenworker.worker.process.failed_tasks import FailedQueries
 from greenworker.worker.process.history import HistoryQueries
 from greenworker.worker.process.survey import REPLY_TIMEOUT, Surveyor
@@ -270,8 +270,6 @@ def _describe(request: Request, now: float, detailed: bool) -> dict[str, Any]:
         "age": round(now - request.started_at, 3),
     }
     if detailed:
-        args = message.argsrepr or bounded_repr(message.args)
-        kwargs = message.kwargsrepr or bounded_repr(message.kwargs)
-        text = bounded_text(f"{args} {kwargs}", MAX_ARGUMENT_CHARS)
-        details["args"] = mask_arguments(request.task.app, message.task, text)
+        texts = MaskedCall(request.task.app, message).texts(MAX_ARGUMENT_CHARS)
+        details["args"] = bounded_text(" ".join(texts), MAX_ARGUMENT_CHARS)
     return details

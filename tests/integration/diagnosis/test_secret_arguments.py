@@ -1,4 +1,4 @@
-"""What a sender has hidden stays out of the history, however the task is sent again."""
+"""A masked argument stays out of every command, view and record, however the task is sent again."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ import json
 
 import pytest
 
+from greenworker.cli.main import run
 from greenworker.worker.process.failed_tasks import FailedQueries
-from tests.support.monitoring.diagnosis import Shop
+from tests.support.monitoring.diagnosis import NODE, Shop
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 
@@ -51,3 +52,51 @@ def test_redaction_survives_every_resend(open_scene, kind, isolation):
     assert all(shown[each].endswith("<hidden>") for each in hidden)
     assert shown[plain] == "('changed', 'public')"
     assert shown[login] == "('ann', '***') {'token': '***', 'max_tokens': 5}"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("isolation", ["green", "process"])
+@pytest.mark.parametrize("kind", ["celery", "native"])
+def test_no_command_or_view_shows_a_secret(open_scene, capsys, kind, isolation):
+    scene = open_scene("redis", results="redis")
+    shop = Shop(scene, kind)
+    (scene.folder / "shop.py").write_text(load_program("diagnosis/logins"))
+    shop.start(task={"history": "1h", "isolation": isolation})
+    secrets = ["s3cret-word", "https://ann:s3cret-url@example.org/", "s3cret-card"]
+    call = {"kwargs": {"card": secrets[2]}, "kwargsrepr": "<hidden>"}
+    ids = [scene.celery.send_task("shop.charge", (how, *secrets[:2]), **call).id for how in ("retry", "fail")]
+    dead = scene.celery.send_task("shop.gone", secrets[:2], **call).id
+
+    def printed(*words: str) -> str:
+        run([*words, "-C", str(scene.folder / "client.ini")])
+        return capsys.readouterr().out
+
+    def check(expected: str, *words: str) -> None:
+        for flags in ([], ["--json"]):
+            wait_until(lambda flags=flags: expected in printed(*words, *flags), what=f"{expected} from {words}")
+            assert "s3cret" not in printed(*words, *flags)
+
+    scene.wait_notes(2, *ids)
+    check("shop.charge", "inspect", "active")
+    check("shop.charge", "inspect", "query_task", *ids)
+    active = scene.client.control.inspect(NODE, 20.0).active()
+    assert active[0]["kwargs"] == call["kwargs"], "a program gets what Celery gives it"
+    (scene.folder / "go").touch()
+
+    dashboard = FailedQueries(scene.client, lambda: ["celery"], None)
+    wait_until(lambda: len(dashboard.groups()["groups"]) == 2, 60)
+    assert "s3cret" not in json.dumps([dashboard.groups(), *map(dashboard.task, ids)])
+    check("ValueError", "failed", "list", "-Q", "celery")
+    check("https://ann:***@example.org/ has refused *** for ***", "inspect", "task_failures", "--json")
+    check("Can't retry", "inspect", "task_history")
+    check("ValueError", "history")
+    check("<hidden>", "dead", "show", dead, "-Q", "celery")
+    for task_id in ids:
+        check("<hidden>", "failed", "show", task_id, "-Q", "celery")
+        check("Traceback", "task", task_id)
+    assert "s3cret-card" in printed("failed", "show", "--unmasked", "--json", ids[0], "-Q", "celery")
+
+    (scene.folder / "repaired").touch()
+    assert printed("failed", "retry", "--all", "--force", "-Q", "celery") == "2 failed tasks sent again\n"
+    wait_until(lambda: set(ids) <= set(scene.ids("done")), 60)
+    assert [line["secret"] for line in scene.notes(*ids) if line["event"] == "done"] == [secrets, secrets]

@@ -162,7 +162,7 @@ def test_filters_and_confirmations(shop: Shop, monkeypatch: pytest.MonkeyPatch) 
         return [each["id"] for each in shop.kept(*words)]
 
     assert ids("--match", "needle") == ids("--task", "*.early") == ids(long[:8]) == [long]
-    assert ids("--limit", "1") == ids("--reason", "for password") == [other]
+    assert ids("--limit", "1") == ids("--reason", "for ***") == [other]
     assert ids("--error", "KeyError", "--since", "1h") == [long, other]
     assert ids("--error", "Key") == ids("--since", "2999-01-01T00:00") == []
     assert "(hidden)" in shop.failed("list")[1]

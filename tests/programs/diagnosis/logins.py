@@ -48,3 +48,16 @@ def refresh(self, card):
 @app.task(name="shop.login", bind=True, autoretry_for=(OSError,))
 def login(self, user, password, **more):
     note(id=self.request.id, event="done", secret=password)
+
+
+@app.task(name="shop.charge", bind=True, max_retries=0)
+def charge(self, how, password, url, card):
+    note(id=self.request.id, event="begin")
+    while not os.path.exists("go"):
+        time.sleep(0.05)
+    if os.path.exists("repaired"):
+        note(id=self.request.id, event="done", secret=[password, url, card])
+    elif how == "retry":
+        raise self.retry()
+    else:
+        raise ValueError(f"{url} has refused {password} for {card}")

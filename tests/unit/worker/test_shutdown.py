@@ -26,6 +26,7 @@ class ShutdownBench:
     def __init__(self, timeout: float, acked_timeout: float | None = None) -> None:
         self.calls: list[str] = []
         self.ledger = Ledger()
+        self.source = None
         self.stopped = threading.Event()
         self.closed = threading.Event()
         self.on_close: Callable[[], None] = self.closed.set
@@ -223,7 +224,7 @@ def test_task_that_swallows_interrupt_is_abandoned(caplog: pytest.LogCaptureFixt
     assert "1 task(s) did not stop" in caplog.text
 
 
-def test_unsettled_tasks_count_as_requeued(caplog: pytest.LogCaptureFixture) -> None:
+def test_unsettled_tasks_are_not_reported_as_requeued(caplog: pytest.LogCaptureFixture) -> None:
     bench = ShutdownBench(0.0)
     bench.on_put_back = lambda: bench.receive("its result is not stored yet") and None
     bench.receive("one")
@@ -231,6 +232,7 @@ def test_unsettled_tasks_count_as_requeued(caplog: pytest.LogCaptureFixture) -> 
     assert bench.wait() == ["close", "put back", "abandon", "stop"]
     assert bench.shutdown.requeued == 2
     assert "2 task(s) could not be settled" in caplog.text
+    assert bench.shutdown.summary().startswith("0 running task(s) requeued, and 2 left unsettled")
 
 
 def test_cold_shutdown_requeues_immediately() -> None:

@@ -262,6 +262,7 @@ class RedisSource(Source):
         if not self.closed:
             try:
                 self._close_session()
+                self.has_closed_cleanly = True
             except (*CONNECTION_ERRORS, ResponseError, SessionExpiredError, ConnectionLostError) as exc:
                 logger.warning("Could not requeue messages; they return when their lease expires: %s", exc)
         self._teardown()

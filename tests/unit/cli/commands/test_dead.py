@@ -73,6 +73,8 @@ def test_json_output_includes_details(letters: Any, capsys: pytest.CaptureFixtur
     assert (first["id"], first["task"], first["kind"], first["tries"]) == ("3f2a9c1e-0001", "shop.add", "rejected", 3)
     assert second["reason"] == LETTERS["3f2a9c1e-0002"][2] and "Stopped after 2" in err
     assert run(["dead", "show", "3f2a9c1e-0002", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["args"] == "['***', '***']", "without the project, they have no names"
+    assert run(["dead", "show", "3f2a9c1e-0002", "--json", "--unmasked"]) == 0
     assert json.loads(capsys.readouterr().out)["args"] == ["one", 2]
 
 

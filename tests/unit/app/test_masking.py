@@ -8,10 +8,11 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from greenworker import App
+from greenworker.app.masking import MaskedCall, mask_arguments
 from greenworker.protocol.display import bounded_repr
-from greenworker.protocol.redaction import mask_secrets
+from greenworker.protocol.message import TaskMessage
+from greenworker.protocol.redaction import mask_error, mask_secrets
 from greenworker.settings import load_settings
-from greenworker.worker.masking import mask_arguments
 
 AWKWARD = st.text("'\"\\,: ()[]{}\na", max_size=5)
 
@@ -48,3 +49,38 @@ def test_masking_can_be_turned_off():
 
 def test_an_apostrophe_hides_no_other_argument():
     assert mask_secrets(r"('O\'Brien', 'hunter2', 7)", ["user", "password", "order"]) == r"('O\'Brien', '***', 7)"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("cannot reach postgresql://ann:s3/cr@t@db/shop", "cannot reach postgresql://ann:***@db/shop"),
+        ("fatal: https://s3cret@example.org/a", "fatal: https://***@example.org/a"),
+        ("with url: /a?page=2&api_key=s3cret (refused)", "with url: /a?page=2&api_key=*** (refused)"),
+        ("bad dsn: host=db password=s3cret port=1", "bad dsn: host=db password=*** port=1"),
+        ("Can't retry a.b[1] args:('s3cret',) kwargs:{}\nnext", "Can't retry a.b[1]\nnext"),
+        (r"""Error('Can\'t retry a.b[1] args:("s3cret",)')""", r"Error('Can\'t retry a.b[1]"),
+        ("refused {'token': 's3cret\nValueError: no", "refused {'token': '***'\nValueError: no"),
+    ],
+)
+def test_errors_are_masked(text, expected):
+    assert mask_error(text) == mask_error(expected) == expected
+
+
+def test_source_lines_and_plain_urls_stay_readable():
+    text = '  if kind == "token":\n    login(user, password=password)\nOSError: http://h:80/@u?page=2'
+    assert mask_error(text) == text
+
+
+@pytest.mark.parametrize("describe", [saferepr, bounded_repr])
+@pytest.mark.parametrize("value", ["it's\nhere", "né" * 2_000, [f"order-{n}" for n in range(500)], {"a": {"b": [1.5]}}])
+def test_a_senders_default_text_hides_nothing(describe, value):
+    message = TaskMessage("1", "shop.mail", args=[value], argsrepr=describe((value,), 1024))
+    call = MaskedCall(App("shop", set_as_current=False), message, ["body"])
+    assert call.replacements() == {}
+    assert call.error(f"bad: {value}") == f"bad: {value}"
+
+
+def test_a_secret_is_masked_before_the_text_is_shortened():
+    message = TaskMessage("1", "shop.mail", args=["https://ann:s3cret-and-long@example.org"])
+    assert MaskedCall(App("shop", set_as_current=False), message, ["url"]).texts(24)[0] == "['https://ann:***@exa..."
