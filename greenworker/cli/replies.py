@@ -226,7 +226,7 @@ def _tasks(reply: Any) -> Iterator[tuple[str, Any]]:
 
 
 def mask_tasks(app: HasTasks, reply: Any) -> None:
-    """Replace the arguments that have secrets in a reply that lists tasks. Celery's nodes do not say which those are."""
+    """Mask the arguments in a reply that lists tasks. Celery's nodes send no ``masked``, so theirs are searched."""
     for _, task in _tasks(reply):
         task.update(task.pop("masked", {}))
         for key in task.keys() & {"args", "kwargs"}:

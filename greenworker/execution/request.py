@@ -124,6 +124,7 @@ class Child(Protocol):
     pid: int
     crashed: bool
     stack: Sequence[tuple[str, int, str]]
+    thread_stacks: Sequence[Sequence[tuple[str, int, str]]]
 
     def execute(self, request: Request, hooks: Any) -> Outcome: ...
 

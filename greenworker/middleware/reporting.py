@@ -115,12 +115,17 @@ def describe(request: Request, outcome: Outcome, *, shows_value: bool = True) ->
             text = f"stopped at a checkpoint and is requeued to {request.delivery.queue}: the worker is shutting down"
         case Requeued(terminated):
             reason = "it was terminated" if terminated else "the worker is shutting down"
-            is_lost = failure_if_lost(request, outcome) is not outcome
-            text = f"was interrupted: {reason}" if is_lost else f"is requeued to {request.delivery.queue}: {reason}"
-            channel = request.delivery.channel
-            if getattr(channel, "unavailable", channel.closed) and not is_lost:  # a source may reconnect by itself
-                text = f"was interrupted, and returns to its queue once the broker can be reached: {reason}"
+            text = _describe_requeued(request, outcome, reason)
     return text
+
+
+def _describe_requeued(request: Request, outcome: Outcome, reason: str) -> str:
+    if failure_if_lost(request, outcome) is not outcome:
+        return f"was interrupted: {reason}"
+    channel = request.delivery.channel
+    if getattr(channel, "unavailable", channel.closed):  # some sources stay open, and reconnect by themselves
+        return f"was interrupted, and returns to its queue once the broker can be reached: {reason}"
+    return f"is requeued to {request.delivery.queue}: {reason}"
 
 
 def _describe_revoked(request: Request, reason: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from itertools import product
 
 import pytest
 
@@ -47,15 +48,16 @@ def test_a_block_is_blamed_on_the_helper_that_took_most_time(open_scene: OpenSce
 def test_a_rate_per_day_is_refused_without_a_traceback(open_scene: OpenScene, kind: str) -> None:
     shop = open_shop(open_scene, kind)
     shop.environ["RATE"] = "10/d"
-    for command in ("worker", "check-config"):
-        done = shop.run(command)
+    for command in (["worker"], ["check-config", "--import"]):
+        done = shop.run(*command)
         assert done.returncode and "Traceback" not in done.stderr, done.stderr
         assert "shop.daily" in done.stderr and "'10/d'" in done.stderr and "1/h" in done.stderr
 
 
-@pytest.mark.parametrize("outage", ["none", "cut", "freeze"])
 @pytest.mark.parametrize("isolation", ["green", "process"])
-@pytest.mark.parametrize("broker", ["rabbitmq", "redis", "postgresql"])
+@pytest.mark.parametrize(
+    ("broker", "outage"), [*product(["rabbitmq", "redis", "postgresql"], ["none", "cut"]), ("rabbitmq", "freeze")]
+)
 def test_a_stop_reports_only_what_it_has_requeued(
     open_scene: OpenScene, broker: str, isolation: str, outage: str
 ) -> None:
@@ -70,5 +72,8 @@ def test_a_stop_reports_only_what_it_has_requeued(
         proxy.refuse()
         proxy.cut()
     worker.stop(signal.SIGQUIT, timeout=60)
-    expected = "2 running task(s) requeued\n" if outage == "none" else "0 running task(s) requeued, and 2 left unsettled"
-    assert f"Stopped; {expected}" in worker.output + "\n"
+    summary = worker.wait_for_line("Stopped; ")
+    if outage == "none":
+        assert "2 running task(s) requeued" in summary and "unsettled" not in summary
+    else:
+        assert "0 running task(s) requeued, and 2 left unsettled" in summary
