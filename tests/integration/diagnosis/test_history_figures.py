@@ -109,6 +109,6 @@ def test_a_group_after_a_failed_step_is_recorded_without_secrets(open_scene, kin
         assert worker.stop() == 0
     assert sorted((each["id"], each["arguments"]) for each in runs(shop) if each["runtime"] is None) == [
         *((task_id, None) for task_id in ("card", "last", "named", "one", "partial", "two")),
-        ("unknown", "(...) {'token': '***'}"),
+        ("unknown", "('***',) {'token': '***'}"),
         ("whole", None),
     ]

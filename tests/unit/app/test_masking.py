@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from greenworker import App
 from greenworker.app.masking import MaskedCall, mask_arguments
+from greenworker.cli.commands.events import _masked, format_event
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.redaction import mask_error, mask_secrets
@@ -84,3 +85,9 @@ def test_a_senders_default_text_hides_nothing(describe, value):
 def test_a_secret_is_masked_before_the_text_is_shortened():
     message = TaskMessage("1", "shop.mail", args=["https://ann:s3cret-and-long@example.org"])
     assert MaskedCall(App("shop", set_as_current=False), message, ["url"]).texts(24)[0] == "['https://ann:***@exa..."
+
+
+def test_printed_events_are_masked():
+    event = {"type": "task-failed", "name": "shop.pay", "args": "('s3cret',)", "kwargs": "{'token': 's3cret'}"}
+    event["exception"] = "OSError('https://ann:s3cret@example.org')"
+    assert "s3cret" not in f"{_masked(App('shop', set_as_current=False), event)} {format_event(event)}"

@@ -88,7 +88,7 @@ def test_task_listing_is_limited_to_the_oldest_tasks() -> None:
     requests = [make_request(app=app, source=source, task_id=str(number)) for number in range(MAX_LISTED_TASKS + 1)]
     for request in requests:
         request.move(Move.SUBMIT)
-    node: Any = SimpleNamespace(ledger=SimpleNamespace(at=lambda *stages: requests), hostname="here")
+    node: Any = SimpleNamespace(ledger=SimpleNamespace(at=lambda *stages: requests), hostname="here", app=app)
     node.scheduler = SimpleNamespace(waits_for=lambda request: None)
     told = [task["id"] for task in inspect_commands.reserved(node)]
     assert told == [request.id for request in requests[:MAX_LISTED_TASKS]], "the oldest"

@@ -7,10 +7,13 @@ import weakref
 from types import SimpleNamespace
 from typing import Any
 
+from greenworker import App
 from greenworker.errors import Retry
 from greenworker.execution.outcome import Failed, Retried, Succeeded
 from greenworker.middleware.history import MAX_OTHERS, MAX_SUCCESSES, TaskHistory
 from greenworker.protocol.message import TaskMessage
+
+APP = App("shop", set_as_current=False)
 
 
 class Payload:
@@ -20,7 +23,7 @@ class Payload:
 def request(task_id: str, *args: Any) -> Any:
     message, task, delivery = (
         TaskMessage(task_id, "shop.add", args),
-        SimpleNamespace(name="shop.add"),
+        SimpleNamespace(name="shop.add", app=APP),
         SimpleNamespace(queue="q"),
     )
     return SimpleNamespace(

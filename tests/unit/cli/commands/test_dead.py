@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import io
 import json
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, cast
 
@@ -16,7 +17,7 @@ from greenworker.broker.drivers import make_driver
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.cli.commands.dead import FoundDeadLetter, matching
 from greenworker.cli.main import run
-from greenworker.protocol.dead_letters import dead_letter, read_dead_letter
+from greenworker.protocol.dead_letters import REASON_HEADER, dead_letter, read_dead_letter
 from greenworker.protocol.message import Envelope, TaskMessage, encode_task
 
 LETTERS = {
@@ -171,3 +172,20 @@ def test_invalid_arguments_are_usage_errors(
 ) -> None:
     assert run(["dead", *arguments]) == 64
     assert says in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_what_an_older_version_has_stored_is_masked(
+    embedded: Any, capsys: pytest.CaptureFixture[str], serializer: str
+) -> None:
+    embedded.declare("celery", "celery.dead")
+    message = TaskMessage("3f2a9c1e", "shop.pay", ["s3cret"], {"token": "s3cret"}, headers={"Authorization": "s3cret"})
+    letter = bury(encode_task(message, serializer), "rejected", "")
+    letter = replace(letter, headers={**letter.headers, REASON_HEADER: "no reply from https://ann:s3cret@example.org"})
+    publisher = make_driver([f"sqlite:///{embedded.path}"], ConnectionOptions()).publisher(PublisherOptions())
+    publisher.publish([Outgoing(letter, "celery.dead")])
+    publisher.close()
+    for words in (["list", "--json"], ["show", "--all"], ["show", "--all", "--json"]):
+        assert run(["dead", *words]) == 0
+        out = capsys.readouterr().out
+        assert "ann:***@" in out and "s3cret" not in out

@@ -11,16 +11,19 @@ from prometheus_client import parser
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.openmetrics import parser as openmetrics
 
+from greenworker import App
 from greenworker.errors import Retry
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, Succeeded
 from greenworker.middleware.costs import NewCosts, TaskCosts
 from greenworker.middleware.metrics import TaskMetrics
+from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.metrics import MAX_SERIES
 from greenworker.service.ipc import Report
 from greenworker.supervisor.web.metrics import METRICS, OPENMETRICS, render_metrics
 from greenworker.supervisor.web.overview import HISTORY, POINT_INTERVAL, Overview, Totals
 
 DONE = Succeeded(None)
+TASK = SimpleNamespace(app=App("shop", set_as_current=False))
 
 
 class Worker:
@@ -34,9 +37,10 @@ class Worker:
 
     def ran(self, task: str, outcome: Outcome = DONE, seconds: float = 0.1) -> None:
         """Record a finished task."""
-        message = SimpleNamespace(task=task, eta=None, sent_at=None, headers={})
+        message = TaskMessage("1", task)
         times = {"received_at": 5.0, "started_at": 5.5, "runtime": seconds}
         request: Any = SimpleNamespace(message=message, stopwatch=None, breakdown=None, stopping=None, **times)
+        request.task = TASK
         self.measures.on_outcome(request, outcome)
         self.costs.on_outcome(request, outcome)
 
