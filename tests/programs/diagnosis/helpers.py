@@ -39,13 +39,13 @@ def publish():
 
 
 def compute():
-    until = time.monotonic() + 0.4
-    while time.monotonic() < until:
+    until = time.thread_time() + 0.15
+    while time.thread_time() < until:
         statistics.pstdev(range(5_000))
 
 
 def tidy():
-    ctypes.PyDLL(None).usleep(1_500_000)  # it holds the GIL, as gc.collect() does
+    ctypes.PyDLL(None).usleep(3_000_000)  # it holds the GIL, as gc.collect() does
 
 
 @app.task(name="shop.report")

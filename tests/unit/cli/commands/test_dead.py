@@ -180,7 +180,7 @@ def test_what_an_older_version_has_stored_is_masked(
 ) -> None:
     embedded.declare("celery", "celery.dead")
     message = TaskMessage("3f2a9c1e", "shop.pay", ["s3cret"], {"token": "s3cret"}, headers={"Authorization": "s3cret"})
-    letter = bury(encode_task(message, serializer), "rejected", "")
+    letter = bury(encode_task(message, serializer=serializer), "rejected", "")
     letter = replace(letter, headers={**letter.headers, REASON_HEADER: "no reply from https://ann:s3cret@example.org"})
     publisher = make_driver([f"sqlite:///{embedded.path}"], ConnectionOptions()).publisher(PublisherOptions())
     publisher.publish([Outgoing(letter, "celery.dead")])
