@@ -4,6 +4,7 @@ Rules:
 
 * A search takes the messages that it finds, like any other delivery. It does not touch the rest.
 * A search ends once it has filled one of its ``rooms``, and other workers may then search for the rest at once.
+  On Redis they pause briefly if its messages were far from both ends of a long queue.
 * After a search that has left nothing to find, all workers together pause for a time that grows with the messages that
   it has read. So searching costs the broker a few hundredths of its time, however large the fleet is.
 """
@@ -16,6 +17,7 @@ from greenworker.base.records import record
 
 DEPTH = 2_000  # messages that one search reads
 PAUSE_PER_MESSAGE = 0.0002  # seconds
+NAMELESS = ""  # the task name of a message that has none in its headers, as in Celery's protocol 1
 
 
 @record

@@ -3,7 +3,8 @@
 The count covers:
 
 * the messages that do not wait for a slot, such as those of running tasks with late acks;
-* as many more as have finished in the last HORIZON seconds, but at least a sixteenth of the slots, or MIN_AHEAD. Only
+* as many more as have finished in the last HORIZON seconds, but at least a sixteenth of the slots, or MIN_AHEAD. On
+  RabbitMQ that is only MIN_KEPT, because a worker cannot return what it still holds when slow tasks have filled it. Only
   RabbitMQ deals out a burst in turns, so elsewhere a worker begins with MIN_PULLED, and takes more as tasks start;
 * the tasks that the scheduler holds, so that other queues are not held up: see ``scheduling/look_ahead``.
 
@@ -67,10 +68,20 @@ class Pacer:
     """Computes ``count``. With ``looks_ahead`` off, it covers only the tasks that can start now.
 
     If it ``is_cautious``, only finished tasks make it take more ahead than prefork does. If it ``pulls``, the first
-    worker to ask could get a whole burst, so it takes no more ahead than half of what is running.
+    worker to ask could get a whole burst, so it takes no more ahead than half of what is running. Otherwise it takes
+    at least ``min_ahead``.
     """
 
-    def __init__(self, slots: int, *, looks_ahead: bool = True, is_cautious: bool = False, pulls: bool = False) -> None:
+    def __init__(
+        self,
+        slots: int,
+        *,
+        looks_ahead: bool = True,
+        is_cautious: bool = False,
+        pulls: bool = False,
+        min_ahead: int = MIN_AHEAD,
+    ) -> None:
+        self._at_least = min_ahead if looks_ahead else 1
         self._pulls = pulls
         self._looks_ahead = looks_ahead
         self._is_cautious = is_cautious
@@ -132,8 +143,7 @@ class Pacer:
         return self._full_ahead(slots)
 
     def _full_ahead(self, slots: int) -> int:
-        at_least = MIN_AHEAD if self._looks_ahead else 1
-        return max(at_least, slots // FILL_ROUNDS)
+        return max(self._at_least, slots // FILL_ROUNDS)
 
     def _recently_finished(self, now: float, finished: int) -> int:
         """Return how many tasks have finished in HORIZON seconds. Starts would overstate the rate as a pool fills."""
@@ -164,9 +174,11 @@ class OrderedPacer(Pacer):
             loads.popleft()
         earlier = loads[0][1]
         started = load.started - earlier.started
+        # The starts that fill a pool end all at once, and would leave it with a hoard.
+        expected = min(started, max(load.finished - earlier.finished, load.slots // FILL_ROUNDS))
         if started >= earlier.waiting:  # none has waited long, so the round trip to the broker may be the limit
-            return max(MIN_IN_ORDER, 2 * started)
-        ahead = max(MIN_IN_ORDER, started)
+            return max(MIN_IN_ORDER, 2 * expected)
+        ahead = max(MIN_IN_ORDER, expected)
         if now >= self._cut_at + self._shrink_delay and self.count > load.unacked + 2 * ahead:
             self.count = load.unacked + ahead
             self._cut_at = now
@@ -217,9 +229,12 @@ class Pacing:
             if self._keeps_order():
                 self._pacer = OrderedPacer(parts.pool.size, 0.0 if can_release else ORDERED_SHRINK_DELAY)
             else:
-                is_cautious = is_auto and not can_release
                 self._pacer = Pacer(
-                    parts.pool.size, looks_ahead=not self._disabled, is_cautious=is_cautious, pulls=can_release
+                    parts.pool.size,
+                    looks_ahead=not self._disabled,
+                    is_cautious=is_auto and not can_release,
+                    pulls=can_release,
+                    min_ahead=MIN_KEPT if self._returning is Returning.REPUBLISH else MIN_AHEAD,
                 )
             self._is_strict = is_auto and (self._disabled or self.has_recipe_for_long_tasks())
             if self._is_strict:
@@ -232,6 +247,7 @@ class Pacing:
                 parts.prefetch_bytes // 2,
                 is_fixed=is_fixed,
                 keeps_order=isinstance(self._pacer, OrderedPacer),
+                nameless=parts.services.dispatcher.nameless,
             )
         parts.services.dispatcher.can_search = can_release and self._look_ahead is not None and not self._is_strict
 

@@ -78,6 +78,7 @@ class Dispatcher:
         self.released: OrderedDict[Identity, bool] = OrderedDict()
         self.release_count = 0  # in total
         self.can_search = False  # whether the worker finds the tasks behind a backlog: see scheduling/look_ahead
+        self.nameless: set[str] = set()  # the task names that have come in protocol 1, where a search cannot see them
         self._pool = pool
         self._scheduler = scheduler
         self._soft_limit_error = executor.soft_limit_error
@@ -117,7 +118,7 @@ class Dispatcher:
 
     def takes_backlog(self, task: str) -> bool:
         """Return whether to take a name's rate-limited backlog. More workers would not speed up a shared rate."""
-        return not self.can_search or self._rates.is_shared(task)
+        return not self.can_search or task in self.nameless or self._rates.is_shared(task)
 
     def _taken_backlogs(self) -> dict[tuple[str, str], int]:
         return {key: count for key, count in self._scheduler.rate_backlogs().items() if self.takes_backlog(key[0])}
@@ -127,6 +128,8 @@ class Dispatcher:
     def admit(self, request: Request) -> None:
         """Submit, defer or drop a request, depending on revokes, its expiry and its ETA."""
         message = request.message
+        if message.protocol == 1:
+            self.nameless.add(message.task)
         revocations = self._revocations
         has_revocations = revocations.by_id or revocations.by_stamp
         if has_revocations and revocations.covers(message, request.delivery):

@@ -11,7 +11,8 @@ A backlog belongs on the broker, where other workers can take it and autoscalers
 * RabbitMQ and kombu's transports cannot search. If tasks there wait for results and none finishes, their subtasks may
   be behind the backlog, so the worker takes it.
 * Other tasks pass a rate-limited backlog of any length: each search goes on where the last one ended (see Cursor).
-  If the worker cannot search, or if all workers share the rate, scheduling/dispatch takes such a backlog instead.
+  If the worker cannot search, if the messages do not show their name, or if all workers share the rate,
+  scheduling/dispatch takes such a backlog instead.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 
-from greenworker.broker.search import DEPTH, Search, SearchResult
+from greenworker.broker.search import DEPTH, NAMELESS, Search, SearchResult
 from greenworker.scheduling.scheduler import Backlog
 from greenworker.scheduling.waits import RATE, SLOT
 
@@ -83,6 +84,7 @@ class Cursor:
     searched_at: float
     skipped: int = 0  # messages
     searches: int = 0
+    reach: int = DEPTH  # how many of the backlog's messages one search can read, which depends on their size
 
     @property
     def start(self) -> int:
@@ -94,8 +96,12 @@ class Cursor:
         if self.start == self.skipped:
             if result.is_partial:
                 step = result.skippable - result.read // OVERLAP_DIVISOR
+                if result.skippable == result.read:
+                    self.reach = result.read
+            elif result.read:
+                step = min(0, result.skippable - self.reach // OVERLAP_DIVISOR)  # the end of the queue stays in view
             else:
-                step = min(0, result.skippable - DEPTH // OVERLAP_DIVISOR)  # the end of the queue stays in view
+                step = -DEPTH // OVERLAP_DIVISOR  # the queue ends somewhere before the cursor
             self.skipped = max(0, self.skipped + step)
         self.searches += 1
 
@@ -111,7 +117,6 @@ class HeldQueue:
     republished_at: float = -math.inf
     found: int = 0  # the messages that a search has taken since the last review
     default_room: int = MIN_FOUND  # for the next search
-    cursors: dict[Set[str], Cursor] = field(default_factory=dict)  # by the task names that they skip
     extra: int = 0  # as last planned, like the next
     limit: int = 0
 
@@ -120,17 +125,26 @@ class LookAhead:
     """Makes a Plan from the scheduler's backlogs, a few times a second.
 
     With ``is_fixed``, the user has chosen the prefetch, and so how many tasks may wait for a slot. A worker
-    ``keeps_order`` if it is one of several processes.
+    ``keeps_order`` if it is one of several processes. For ``nameless``, see Dispatcher.
     """
 
     def __init__(
-        self, returning: Returning, max_bytes: int, *, is_fixed: bool = False, keeps_order: bool = False
+        self,
+        returning: Returning,
+        max_bytes: int,
+        *,
+        is_fixed: bool = False,
+        keeps_order: bool = False,
+        nameless: Set[str] = frozenset(),
     ) -> None:
+        self._nameless = nameless
         self._keeps_order = keeps_order
         self._returning = returning
         self._max_bytes = max_bytes
         self._is_fixed = is_fixed
         self._queues: dict[str, HeldQueue] = {}
+        # By queue and the names that they skip. They outlast a HeldQueue, which a slow rate empties for a moment.
+        self._cursors: dict[tuple[str, Set[str]], Cursor] = {}
         self._received: dict[str, int] = {}  # by task name, at the last review
         self._ended: deque[tuple[float, dict[str, int]]] = deque()  # samples, by task name
         self._now = 0.0
@@ -190,7 +204,7 @@ class LookAhead:
         state = self._queues[search.queue]
         state.found = result.taken
         state.default_room = max(MIN_FOUND, 2 * result.taken)
-        cursor = state.cursors[search.skippable]
+        cursor = self._cursors[search.queue, search.skippable]
         cursor.advance(result)
         cursor.searched_at = self._now
 
@@ -300,11 +314,14 @@ class LookAhead:
             return
         rooms = {row.task: self._count_missing(row, room) for row in stuck}
         rooms |= {row.task: 0 for row in stuck if (row.task, row.queue) in plan.returns}  # those must come first
+        if any(row.task in self._nameless for row in stuck):
+            rooms[NAMELESS] = 0
         skippable = frozenset(task for task, free in rooms.items() if has_rate and not free)
         oldest = self._now - CURSOR_TIMEOUT
-        state.cursors = {names: cursor for names, cursor in state.cursors.items() if cursor.searched_at > oldest}
-        start = state.cursors.setdefault(skippable, Cursor(self._now)).start
-        plan.searches.append(Search(rows[0].queue, rooms, state.default_room, limit, start, skippable))
+        self._cursors = {key: cursor for key, cursor in self._cursors.items() if cursor.searched_at > oldest}
+        queue = rows[0].queue
+        start = self._cursors.setdefault((queue, skippable), Cursor(self._now)).start
+        plan.searches.append(Search(queue, rooms, state.default_room, limit, start, skippable))
 
     def _count_missing(self, row: Backlog, coming: int) -> int:
         """Return how many more of a name's tasks to search for. Until half have started, searches look past them."""

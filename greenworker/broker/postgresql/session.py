@@ -44,7 +44,7 @@ _RESUME = """
 
 # A search is two plain statements, so that it needs no revision of the schema.
 _READ_NAMES = """
-    SELECT id, substring(rest FOR greatest(0, position('"' IN rest) - 1)) FROM (
+    SELECT id, coalesce(substring(rest FOR greatest(0, position('"' IN rest) - 1)), '') FROM (
         SELECT id, substring(head FROM nullif(position('"task":"' IN head), 0) + 8 FOR 1000) AS rest
         FROM (
             SELECT id, head FROM greenworker.messages
@@ -52,7 +52,7 @@ _READ_NAMES = """
                 AND coalesce(expires_at > greenworker.unix_time(), true)
             ORDER BY rank, id LIMIT $2 OFFSET $3
         ) AS ready
-    ) AS named WHERE rest IS NOT NULL"""
+    ) AS named"""
 # As in settle_and_claim, the lock keeps the session from ending, or from being resumed, until the claims are committed.
 # ``coalesce`` keeps the planner from reading the whole index of ready messages when its statistics are out of date.
 _CLAIM_ROWS = f"""

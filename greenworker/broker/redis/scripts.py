@@ -318,11 +318,15 @@ return {taken, credit, problem, left and now or 0}
 # KEYS: sessions, held, unacked, unacked_index, the key that exists during a pause, then the lists of the queue.
 # ARGV: session, prefix of its tags, number of the first tag, maximum number of messages, the byte count at which to
 # stop, the suffix of the queue's entries in unacked, the most messages and the most bytes to read, the pause for each
-# message read (ms), the default room, the number of messages to skip; then pairs of a task name and its room, which is
-# -1 for a skippable name.
+# message read (ms), the default room, the number of messages to skip, the pause for each message that LREM walks past
+# (ms), the most messages that all LSETs skip; then pairs of a task name and its room, which is -1 for a skippable name.
 # Returns nothing during a pause. Otherwise it returns the messages like TAKE, and the other fields of SearchResult.
 # Decoding a backlog would take ten times as long, so a pattern skips the names without room, and the rest is decoded.
 # All reading comes before the first message leaves its list, so that no error can lose one.
+# Redis tells a message's size only by returning it, so the chunks begin with one message, and grow while those fit.
+# Only LREM removes from the middle of a list, and it walks there: 70 ms for a million messages. So the found messages
+# are replaced with tombstones, and one LREM removes them all, from the nearer end. LSET gets there much faster, but
+# not for free, so a search takes fewer messages in the middle of a long list.
 SEARCH = Script(
     "if redis.call('EXISTS', KEYS[5]) == 1 then return end"
     + _CLOCK
@@ -333,25 +337,31 @@ SEARCH = Script(
 local capacity, bytes, depth, readable = tonumber(ARGV[4]), tonumber(ARGV[5]), tonumber(ARGV[7]), tonumber(ARGV[8])
 local room, is_given, found, read, has_more = {}, {}, {}, 0, false
 local start, skippable, has_met_other = tonumber(ARGV[11]), 0, false
-for number = 12, #ARGV, 2 do room[ARGV[number]], is_given[ARGV[number]] = tonumber(ARGV[number + 1]), true end
+local largest, tombstone = 1, 'greenworker:deleted'
+for number = 14, #ARGV, 2 do room[ARGV[number]], is_given[ARGV[number]] = tonumber(ARGV[number + 1]), true end
 local function has_room(name) return not room[name] or room[name] > 0 end
 local function name_of(item)
   local at = string.find(item, '"task":', 1, true)
   local name = at and string.match(item, '^ ?"([^"]*)', at + 7)
-  if not name or not has_room(name) then return name end
+  if not name or not has_room(name) then return name or '' end
   local is_json, message = pcall(cjson.decode, item)
   name = is_json and type(message) == 'table' and type(message.headers) == 'table' and message.headers.task
-  if type(name) == 'string' then return name end
+  return type(name) == 'string' and name or ''
 end
-local function can_read() return read < depth and readable > 0 and capacity > 0 and bytes > 0 end
+local function is_spent() return read >= depth or readable < largest end
 for number = 6, #KEYS do
-  local done, chunk = start > 0 and math.min(start, redis.call('LLEN', KEYS[number])) or 0, 8
+  local length = start > 0 and redis.call('LLEN', KEYS[number]) or 0
+  local done, chunk = math.min(start, length), 1
   start = start - done
-  while can_read() do
-    local items, largest = redis.call('LRANGE', KEYS[number], -done - chunk, -done - 1), 1
+  local distance = math.min(done, length - done)
+  if distance > 0 then capacity = math.min(capacity, math.ceil(ARGV[13] / distance)) end
+  found[number] = {}
+  while capacity > 0 and bytes > 0 and not is_spent() do
+    local items = redis.call('LRANGE', KEYS[number], -done - chunk, -done - 1)
     for place = #items, 1, -1 do
       local item = items[place]
       local name = capacity > 0 and bytes > 0 and name_of(item)
+      done = done + 1
       has_met_other = has_met_other or not name or room[name] ~= -1
       if not has_met_other then skippable = skippable + 1 end
       if name and has_room(name) then
@@ -359,23 +369,38 @@ for number = 6, #KEYS do
         capacity, bytes = capacity - 1, bytes - #item
         if room[name] == 0 and is_given[name] then capacity = 0 end
         has_more = has_more or capacity == 0 or bytes <= 0 or room[name] == 0
-        add(found, KEYS[number], item)
+        table.insert(found[number], {item = item, place = done})
       end
       readable, largest = readable - #item, math.max(largest, #item)
     end
-    done, read = done + #items, read + #items
+    read = read + #items
     if #items < chunk then break end
-    chunk = math.max(1, math.min(8 * chunk, 100, depth - read, math.floor(readable / largest)))
+    chunk = math.min(4 * chunk, 100, depth - read, math.floor(readable / largest))
   end
 end
-local is_partial = read >= depth or readable <= 0
-if read > 0 and not has_more then
-  redis.call('SET', KEYS[5], '', 'PX', math.ceil((is_partial and depth or read) * ARGV[9]))
-end
-for number = 1, #found, 2 do
-  if redis.pcall('LREM', found[number], -1, found[number + 1]) == 1 then
-    note(found[number + 1], found[number], 0, ARGV[6])
+local is_partial, walked = is_spent(), 0
+for number = 6, #KEYS do
+  local rows = found[number]
+  if #rows > 0 then
+    redis.call('LREM', KEYS[5], 1, '') -- fails now if it is forbidden, and not with tombstones in the list
+    local length = redis.call('LLEN', KEYS[number])
+    local from_front, from_back = rows[#rows].place, length - rows[1].place
+    rows.direction = from_back < from_front and 1 or -1
+    rows.origin = from_back < from_front and length or 0 -- Redis 6 walks from the end that an index's sign names
+    walked = walked + math.min(from_front, from_back)
   end
+end
+local pause = math.floor(walked * ARGV[12])
+if not has_more then pause = pause + math.ceil((is_partial and depth or read) * ARGV[9]) end
+if pause > 0 then redis.call('SET', KEYS[5], '', 'PX', pause) end
+for number = 6, #KEYS do
+  local list, rows, before = KEYS[number], found[number], #tags
+  for _, row in ipairs(rows) do
+    local reply = redis.pcall('LSET', list, rows.origin - row.place, tombstone)
+    if reply.err and #tags == 0 then return reply end
+    if reply.ok then note(row.item, list, 0, ARGV[6]) end
+  end
+  if #tags > before then redis.call('LREM', list, rows.direction * (#tags - before), tombstone) end
 end
 return #tags > 0 and hold() or {taken, has_more and 1 or 0, is_partial and 1 or 0, read, skippable}
 """

@@ -361,12 +361,12 @@ class QueueStore(Database):
     def read_names(self, queue: str, start: int, limit: int) -> list[tuple[int, bytes]]:
         """Return the id and the task name (see sql/source.stored_name) of the ready messages after ``start``."""
         return self.read(
-            """SELECT id, CAST(substr(rest, 1, instr(rest, '"') - 1) AS BLOB) FROM (
+            """SELECT id, CAST(coalesce(substr(rest, 1, instr(rest, '"') - 1), '') AS BLOB) FROM (
                 SELECT id, priority, substr(head, nullif(instr(head, '"task":"'), 0) + 8, 1000) AS rest FROM (
                     SELECT id, priority FROM messages WHERE queue = ? AND owner IS NULL AND visible_at IS NULL
                     ORDER BY priority DESC, id LIMIT ? OFFSET ?
                 ) JOIN contents USING (id)
-            ) WHERE rest IS NOT NULL ORDER BY priority DESC, id""",
+            ) ORDER BY priority DESC, id""",
             (queue, limit, start),
         )
 

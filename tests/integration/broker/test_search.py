@@ -13,8 +13,9 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.redis.consumer.session import SEARCH_BYTES
-from greenworker.broker.search import DEPTH, Search, SearchResult
+from greenworker.broker.search import DEPTH, NAMELESS, Search, SearchResult
 from tests.conftest import new_broker_url
+from tests.support import speed
 from tests.support.broker.amqp_scenes import envelope, number_of
 from tests.support.broker.sources import QUEUE, PumpedSource
 from tests.support.polling import wait_until
@@ -136,6 +137,17 @@ def test_search_knows_unusual_task_names(broker, task):
     assert consumer.numbers == [10_001]
 
 
+@pytest.mark.parametrize("room", [0, 4])
+def test_search_counts_messages_without_a_name_like_one_task_name(broker, room):
+    consumer = behind_backlog(broker, [])
+    nameless = envelope(500)
+    del nameless.headers["task"]
+    broker.publisher.publish([Outgoing(nameless, QUEUE.name, queue=QUEUE)])
+    publish_tasks(broker, ["mail"])
+    result = consumer.source.search(search_of({NAMELESS: room}))
+    assert (result.read, consumer.numbers) == (21, [500, 10_000] if room else [10_000])
+
+
 def test_concurrent_searches_take_each_message_once(broker):
     consumers = [behind_backlog(broker, ["mail"] * 300), *(broker.consume(prefetch=1) for _ in range(2))]
     for consumer in consumers[1:]:
@@ -182,7 +194,47 @@ def test_search_on_redis_reads_a_limited_number_of_bytes(own_redis):
     publish_tasks(own_redis, ["mail"])
     result = consumer.source.search(search_of())
     assert (result.taken, result.is_partial, result.skippable) == (0, True, result.read)
-    assert result.read == 1 + 16  # a small message, and the large ones that fill the limit
+    assert result.read == 1 + 15  # a small message, and the large ones that fit into the limit
+
+
+@pytest.mark.full
+def test_search_on_redis_reads_only_one_of_the_largest_messages(own_redis):
+    consumer = behind_backlog(own_redis, [], backlog=1)
+    own_redis.publish(range(1, 10), padding="x" * 5_000_000)
+    result = consumer.source.search(search_of())
+    assert (result.read, result.is_partial) == (1, True)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("before", "after"), [(300_000, 0), (100_000, 100_000), (0, 300_000)])
+def test_search_does_not_stall_redis_however_long_the_queue_is(own_redis, before, after):
+    consumer = behind_backlog(own_redis, [], backlog=2)
+    redis = client(own_redis.url)
+    filler = redis.lindex(QUEUE.name, 0)
+
+    def fill(count):
+        for _ in range(count // 1_000):
+            redis.lpush(QUEUE.name, *[filler] * 1_000)
+
+    fill(before)
+    publish_tasks(own_redis, ["mail", "shop.add"] * 200)
+    fill(after)
+
+    def cpu_seconds():
+        cpu = redis.info("cpu")
+        return cpu["used_cpu_sys"] + cpu["used_cpu_user"]
+
+    def has_found_all():
+        began = cpu_seconds()
+        consumer.source.search(search_of(default_room=200, limit=200, start=before))
+        speed.at_most(cpu_seconds() - began, 0.05, "Redis' CPU seconds for a search")
+        return len(consumer.got) >= 200
+
+    wait_until(has_found_all, 30)
+    assert consumer.numbers == list(range(10_000, 10_400, 2))
+    assert redis.llen(QUEUE.name) == 1 + before + 200 + after
+    left = redis.lrange(QUEUE.name, after, after + 199)
+    assert [int(json.loads(each)["headers"]["id"]) for each in reversed(left)] == list(range(10_001, 10_400, 2))
 
 
 @pytest.mark.full
@@ -193,7 +245,7 @@ def test_search_on_redis_leaves_messages_that_only_seem_to_have_another_name(own
     redis = client(own_redis.url)
     redis.lpush(QUEUE.name, *odd)
     publish_tasks(own_redis, ["mail"])
-    consumer.source.search(search_of())
+    consumer.source.search(search_of({NAMELESS: 0}))
     assert (consumer.numbers, redis.llen(QUEUE.name)) == ([10_000], 19 + len(odd))
 
 
@@ -204,7 +256,7 @@ def test_search_works_while_redis_is_out_of_memory(own_redis):
     assert consumer.source.search(search_of()).taken == 1
 
 
-@pytest.mark.parametrize("command", ["lrange", "lrem", "set", "hset"])
+@pytest.mark.parametrize("command", ["lrange", "lset", "lrem", "set", "hset"])
 @pytest.mark.full
 def test_a_refused_search_loses_nothing_and_the_queue_is_still_consumed(own_redis, command):
     consumer = behind_backlog(own_redis, ["mail"])

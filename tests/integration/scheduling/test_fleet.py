@@ -9,12 +9,15 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from urllib.request import urlopen
+from uuid import uuid4
 
 import pytest
 
 from greenworker.broker.search import DEPTH
 from greenworker.cli.main import run
+from greenworker.protocol.message import TaskMessage, encode_task
 from tests.support.celery_compat.celery_worker import CeleryWorker
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -123,6 +126,27 @@ def test_a_deep_rate_limited_backlog_is_shared_while_mails_pass_it(
     assert set(begun) <= set(ids[: len(begun) + 4 * 2 * MAX_WAITING])
 
 
+@pytest.mark.parametrize(("backlog_protocol", "mail_protocol"), [(1, 1), (1, 2), (2, 1)])
+@pytest.mark.parametrize("broker", SEARCHING)
+def test_mails_pass_a_rate_limited_backlog_in_protocol_1(
+    open_scene: OpenScene, broker: str, backlog_protocol: int, mail_protocol: int
+) -> None:
+    scene = open_scene(broker)
+
+    def send(task: str, count: int, protocol: int) -> list[str]:
+        messages = [TaskMessage(str(uuid4()), task) for _ in range(count)]
+        outgoing = scene.client.outgoing(messages[0], queue="celery")
+        envelopes = [encode_task(message, protocol=protocol) for message in messages]
+        scene.client.publisher.publish([replace(outgoing, envelope=envelope) for envelope in envelopes])
+        return [message.id for message in messages]
+
+    send("tests.newsletter", DEPTH + BACKLOG, backlog_protocol)
+    mails = send("tests.mail", 20, mail_protocol)
+    start(scene, "first", "default")
+    wait_until(lambda: sorted(scene.ids("mailed")) == sorted(mails), 60, "the mails")
+    assert len(set(scene.ids("begin"))) == len(scene.ids("begin")) < BACKLOG
+
+
 @pytest.mark.parametrize("broker", SEARCHING)
 def test_all_workers_share_a_second_rate_limited_backlog_behind_the_first(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker)
@@ -214,6 +238,20 @@ def test_idle_workers_share_a_burst(open_scene: OpenScene, broker: str, style: s
     assert all(6 <= shares(scene)[name] <= 14 for name in names), shares(scene)
 
 
+@pytest.mark.parametrize("acks_late", [False, True], ids=["early", "late"])
+@pytest.mark.parametrize("broker", ["rabbitmq", "quorum"])
+def test_a_full_worker_leaves_slow_tasks_to_a_second_one(open_scene: OpenScene, broker: str, acks_late: bool) -> None:
+    scene = open_scene(broker)
+    (scene.folder / "lock").touch()
+    style = "late" if acks_late else "early"
+    green = {"task tests.export": {"isolation": "green"}}
+    start(scene, "first", style, "-P", "gevent", "-c", "100", **green)
+    scene.send("export", count=200)
+    wait_until(lambda: shares(scene)["first"] == 100, 30, state=lambda: shares(scene))
+    start(scene, "second", style, "-P", "gevent", "-c", "100", **green)
+    wait_until(lambda: shares(scene)["second"] >= 80, 30, state=lambda: shares(scene))
+
+
 @pytest.mark.parametrize("broker", [*BROKERS, "quorum"])
 def test_a_rolling_upgrade_in_a_backlog_loses_and_repeats_nothing(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker)
@@ -245,6 +283,25 @@ def test_greenworker_gets_its_share_beside_celery_on_redis(open_scene: OpenScene
             time.sleep(0.25)
         assert_each_ran_once(scene, ids)
     assert min(shares(scene)["ours"], shares(scene)["celery"]) >= 8, shares(scene)
+
+
+def test_two_workers_get_their_shares_beside_celery_with_the_guides_acl(
+    open_scene: OpenScene, redis_url: str, tmp_path
+) -> None:
+    with RedisServer(tmp_path / "redis") as server:
+        client(server.url()).execute_command("ACL", "SETUSER", "shop", "on", ">pw", "~*", "&*", "+@all", "-@dangerous")
+        with open_scene(url=server.url().replace("//", "//shop:pw@")) as scene:
+            environ = {**scene.journal.environ, **environ_of(scene, "celery", {})}
+            environ["PYTHONPATH"] = os.pathsep.join(map(str, (scene.folder, REPOSITORY)))
+            with CeleryWorker(scene.folder, "fleet", environ, pool="prefork"):
+                for name in ("first", "second"):
+                    start(scene, name, "default")
+                ids = []
+                for _ in range(36):
+                    ids.append(scene.celery.send_task("tests.export").id)
+                    time.sleep(0.15)
+                assert_each_ran_once(scene, ids)
+    assert min(shares(scene)[name] for name in ("first", "second", "celery")) >= 8, shares(scene)
 
 
 def test_the_numbers_include_what_the_workers_hold(open_scene: OpenScene, capsys: pytest.CaptureFixture[str]) -> None:

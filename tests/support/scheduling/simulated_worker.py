@@ -103,6 +103,8 @@ class World:
         self.starts: list[tuple[float, Worker, Request]] = []
         self.deliveries = self.parked = 0
         self.processes = 1  # what each worker's settings say
+        self.reach = DEPTH  # the messages that one search reads; on Redis, they are fewer if they are large
+        self.search_pause = 0.0  # seconds after a search that has left nothing to find
         self.is_locked = False  # no running task ends
         self.are_suspects = False  # held tasks were running at two crashes
         self.mover = IdleMover()
@@ -146,6 +148,7 @@ class Source:
     def __init__(self, world: World, worker: Worker, prefetch: int) -> None:
         self.world, self.worker, self.prefetch = world, worker, prefetch
         self.limits = {}
+        self.search_at = 0.0
         self.held: dict[Delivery, Stored] = {}
         self.counts: Counter[str] = Counter()
         self.turn = itertools.cycle([name for name in QUEUES for _ in range(worker.queues[name].weight)])
@@ -160,11 +163,13 @@ class Source:
     def set_queue_limits(self, limits) -> None:
         self.limits = limits
 
-    def search(self, search: Search) -> SearchResult:
+    def search(self, search: Search) -> SearchResult | None:
         assert self.world.can_release
+        if self.world.clock.monotonic() < self.search_at:
+            return None
         queue = self.world.queues[search.queue]
         queue.sort()
-        read = queue[search.start : search.start + DEPTH]
+        read = queue[search.start : search.start + self.world.reach]
         skippable = len(list(itertools.takewhile(lambda each: each.message.task in search.skippable, read)))
         counts: Counter[str] = Counter()
         is_filled = False
@@ -177,7 +182,9 @@ class Source:
                 self.deliver_stored(stored, search.queue)
         has_more = any(count == search.default_room for task, count in counts.items() if task not in search.rooms)
         has_more = has_more or is_filled
-        return SearchResult(counts.total(), has_more, len(read) == DEPTH, len(read), skippable)
+        if not has_more:
+            self.search_at = self.world.clock.monotonic() + self.world.search_pause
+        return SearchResult(counts.total(), has_more, len(read) == self.world.reach, len(read), skippable)
 
     def can_hand_back(self, queue: str) -> bool:
         return not self.world.queues[queue]
@@ -291,9 +298,17 @@ class Worker:
     baseline = 2
 
     def __init__(
-        self, world: World, reasons, *, slots: int = 1_000, rate: str = "2/s", permits: int = 2, weight: int = 1
+        self,
+        world: World,
+        reasons,
+        *,
+        slots: int = 1_000,
+        is_auto: bool = True,
+        rate: str = "2/s",
+        permits: int = 2,
+        weight: int = 1,
     ) -> None:
-        self.world, self.reasons = world, reasons
+        self.world, self.reasons, self.is_auto = world, reasons, is_auto
         clock, timer = world.clock, world.timer
         self.app = make_app()
         self.app.task(name=OTHER)(lambda: None)
@@ -365,7 +380,7 @@ class Worker:
         settings = SimpleNamespace(
             worker=SimpleNamespace(
                 disable_prefetch=False,
-                has_auto_concurrency=self.pool.size > self.baseline,
+                has_auto_concurrency=self.is_auto and self.pool.size > self.baseline,
                 prefetch_multiplier=2,
                 processes=self.world.processes,
             ),

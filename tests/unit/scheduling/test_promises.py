@@ -184,6 +184,22 @@ def test_workers_share_a_deep_rate_limited_backlog_and_find_the_tasks_behind_it(
     assert set(world.started()) <= set(backlog[:70])
 
 
+@pytest.mark.parametrize(
+    ("rate", "reach"), [("1/s", DEPTH), ("30/m", DEPTH), ("4/s", 200)], ids=["1/s", "30/m", "large messages"]
+)
+def test_a_search_keeps_its_place_at_the_end_of_a_backlog(tmp_path: Path, rate: str, reach: int) -> None:
+    world = World(tmp_path, can_release=True)
+    world.reach, world.search_pause = reach, 0.4
+    world.start_worker("rate", rate=rate)
+    world.send(HELD, 5 * reach, seconds=0)
+    world.run(10)
+    others = []
+    for _ in range(20):
+        others += world.send(OTHER, 4, seconds=0)
+        world.run(1.25)
+        assert world.started(OTHER) == others
+
+
 @pytest.mark.parametrize("rate", ["6/m", "1/h"])
 def test_a_backlog_stays_in_its_queue_if_its_rate_is_lowered(tmp_path: Path, rate: str) -> None:
     """Parked tasks would keep their delays, which can be days, after the rate has been raised again."""
@@ -276,6 +292,15 @@ def test_a_new_worker_gets_its_share(world: World, reason: str) -> None:
     counts = Counter(worker for _, worker, _ in world.starts[before:])
     assert counts[first] >= 55
     assert counts[second] >= 50 or (reason == "rate" and not world.can_release)
+
+
+def test_a_worker_that_slow_tasks_have_filled_leaves_the_rest_to_a_second_one(world: World) -> None:
+    first = world.start_worker(slots=100, is_auto=False)
+    world.send(HELD, 200, seconds=600)
+    world.run(5)
+    second = world.start_worker(slots=100, is_auto=False)
+    world.run(5)
+    assert (first.pool.busy, second.pool.busy >= 75) == (100, True)
 
 
 def test_rabbitmq_gets_back_what_a_stall_has_left_in_the_worker(tmp_path: Path) -> None:

@@ -27,7 +27,7 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.redis.connection import CONNECTION_ERRORS, RedisConnection, check_replies, open_redis_connection
 from greenworker.broker.redis.consumer.connections import ConsumerConnection
 from greenworker.broker.redis.consumer.session import RedisSession, TakeCall, TakenMessage
-from greenworker.broker.redis.keys import SESSIONS, popped_key, tag_of
+from greenworker.broker.redis.keys import popped_key, tag_of
 from greenworker.broker.redis.scripts import RETURN_POPPED
 from greenworker.errors import BrokerError
 
@@ -71,6 +71,7 @@ class BlockingPops:
         self._retry_at = 0.0
         self._listen_at = 0.0
         self._has_logged = False
+        self._pop_count: int | None = None  # of all clients, at the last check for a rival
 
     @property
     def tags(self) -> list[str]:
@@ -110,11 +111,23 @@ class BlockingPops:
             logger.info("A client of this Redis may be a Celery worker on queue %s; taking turns with it", queues[0])
 
     def _has_rival(self) -> bool:
-        info, sessions = self._connection.call(("INFO", "clients"), ("ZCARD", SESSIONS))
+        """Return whether a client may be waiting in a pop. Other blocked clients, such as a scrape's, do not pop."""
+        earlier_count = self._pop_count
+        self.count_pops()
+        if self._pop_count is not None and self._pop_count == earlier_count:
+            return False
+        (info,) = self._connection.call(("INFO", "clients"))
         blocked = re.search(rb"^blocked_clients:(\d+)", info, re.MULTILINE) if isinstance(info, bytes) else None
-        if blocked is None:  # INFO is not among the permissions that greenworker requires
-            return bool(sessions == 1)  # then no other consumer of ours can have taken the message
-        return int(blocked[1]) > 0
+        # INFO is not among the permissions that greenworker requires. A needless pop only costs a connection, whereas
+        # a missing one leaves all tasks to Celery.
+        return blocked is None or int(blocked[1]) > 0
+
+    def count_pops(self) -> None:
+        """Note how many blocking pops Redis has served, if it tells. The next check for a rival looks for more."""
+        (stats,) = self._connection.call(("INFO", "commandstats"))
+        self._pop_count = None
+        if isinstance(stats, bytes) and b"cmdstat_" in stats:
+            self._pop_count = sum(map(int, re.findall(rb"cmdstat_brpop(?:lpush)?:calls=(\d+)", stats)))
 
     def begin(self, wanted: Sequence[str]) -> None:
         """Block on those of the ``wanted`` queues for which that is needed."""

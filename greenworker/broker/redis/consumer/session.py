@@ -57,6 +57,8 @@ from greenworker.broker.search import DEPTH, PAUSE_PER_MESSAGE, Search
 TOUCH_CHUNK = 1_000  # timestamps that one call refreshes
 PROMOTE_CHUNK = 100  # parked messages that one call moves to their lists
 SEARCH_BYTES = 8 * 1024 * 1024  # of the messages that one search reads
+SEARCH_SKIPS = 4_000_000  # the messages that one search takes, times their distance from the nearer end; about 8 ms
+PAUSE_PER_WALKED = 0.5e-6  # seconds for each message of that distance, which keeps Redis free for most of the time
 
 LINE_TTL = 3_600.0  # seconds; removes the line of a queue whose consumers were all killed
 PROMOTE_RETRY_DELAY = 60.0  # seconds until a message is retried whose target key is not a list
@@ -255,6 +257,8 @@ class RedisSession:
             PAUSE_PER_MESSAGE * 1000,
             search.default_room,
             search.start,
+            PAUSE_PER_WALKED * 1000,
+            SEARCH_SKIPS,
             *rooms,
         )
         return TakeCall(call, self.id, first, [QueueQuota(queue, search.limit)], search.limit, capacity_bytes)

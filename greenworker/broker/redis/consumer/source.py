@@ -160,6 +160,8 @@ class RedisSource(Source):
         self._prefetcher.counts.max_messages = max(1, prefetch)
         self._consume(queues)
         with self._handling_errors():
+            if self._for_celery:
+                self._pops.count_pops()
             _warn_of_eviction(self._connection, self.url)
             _warn_of_unread_lists(self._connection, [queue.name for queue in queues], self._session.layout)
 

@@ -104,6 +104,25 @@ def test_sources_do_not_block_because_of_each_other(url: str) -> None:
         assert blocked(url) == 0
 
 
+def test_a_blocked_client_that_pops_nothing_is_no_rival(url: str) -> None:
+    """A scrape waits like this for the workers' replies. A rival has been here before the sources."""
+    with rival(url):
+        pass
+    waiter = threading.Thread(target=client(url).blmove, args=["replies", "replies", 30])
+    waiter.start()
+    try:
+        wait_until(lambda: blocked(url))
+        with consuming(url, for_celery=True) as first, consuming(url, for_celery=True) as second:
+            first.pump_for(0.1)
+            publish(url, [1])
+            second.take(1)
+            first.pump_for(0.2)
+            assert blocked(url) == 1
+    finally:
+        client(url).lpush("replies", "")
+        waiter.join(30)
+
+
 def test_a_message_that_is_popped_for_a_frozen_source_is_leased_and_restored(url: str, popping: Consumer) -> None:
     publish(url, [100])
     redis = client(url)
