@@ -4,7 +4,7 @@ The count covers:
 
 * the messages that do not wait for a slot, such as those of running tasks with late acks;
 * as many more as have finished in the last HORIZON seconds, but at least a sixteenth of the slots, or MIN_AHEAD. On
-  RabbitMQ that is only MIN_KEPT, because a worker cannot return what it still holds when slow tasks have filled it. Only
+  RabbitMQ that is only MIN_KEPT, because a worker that slow tasks have filled cannot return the rest. Only
   RabbitMQ deals out a burst in turns, so elsewhere a worker begins with MIN_PULLED, and takes more as tasks start;
 * the tasks that the scheduler holds, so that other queues are not held up: see ``scheduling/look_ahead``.
 
