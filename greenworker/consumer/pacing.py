@@ -174,8 +174,9 @@ class OrderedPacer(Pacer):
             loads.popleft()
         earlier = loads[0][1]
         started = load.started - earlier.started
-        # The starts that fill a pool end all at once, and would leave it with a hoard.
-        expected = min(started, max(load.finished - earlier.finished, load.slots // FILL_ROUNDS))
+        expected = started
+        if self._shrink_delay:  # a cut would come too late once the pool is full, and RabbitMQ takes nothing back
+            expected = min(started, load.finished - earlier.finished + load.slots // FILL_ROUNDS)
         if started >= earlier.waiting:  # none has waited long, so the round trip to the broker may be the limit
             return max(MIN_IN_ORDER, 2 * expected)
         ahead = max(MIN_IN_ORDER, expected)
