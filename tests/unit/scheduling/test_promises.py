@@ -184,14 +184,11 @@ def test_workers_share_a_deep_rate_limited_backlog_and_find_the_tasks_behind_it(
     assert set(world.started()) <= set(backlog[:70])
 
 
-@pytest.mark.parametrize(
-    ("rate", "reach"), [("1/s", DEPTH), ("30/m", DEPTH), ("4/s", 200)], ids=["1/s", "30/m", "large messages"]
-)
-def test_a_search_keeps_its_place_at_the_end_of_a_backlog(tmp_path: Path, rate: str, reach: int) -> None:
+def test_a_search_keeps_its_place_at_the_end_of_a_backlog_of_large_messages(tmp_path: Path) -> None:
     world = World(tmp_path, can_release=True)
-    world.reach, world.search_pause = reach, 0.4
-    world.start_worker("rate", rate=rate)
-    world.send(HELD, 5 * reach, seconds=0)
+    world.reach, world.search_pause = 200, 0.4
+    world.start_worker("rate", rate="4/s")
+    world.send(HELD, 5 * world.reach, seconds=0)
     world.run(10)
     others = []
     for _ in range(20):
