@@ -57,6 +57,11 @@ class Mover(Replacer):
         return bool(self._unsent or self._sent)
 
     @property
+    def pending(self) -> int:
+        """The number of moves that have yet to end."""
+        return len(self._unsent) + len(self._sent)
+
+    @property
     def is_blocked(self) -> bool:
         """Whether the thread is waiting out an alarm."""
         if not self._has_alarms or self._publisher.blocked is None:

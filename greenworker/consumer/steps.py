@@ -240,12 +240,12 @@ class Evloop(ConsumerStep[Consumer]):
 def receive(consumer: Consumer) -> None:
     """Pump the source until the consumer is stopped. Raises ConnectionLostError."""
     source, parts = consumer.source, consumer.parts
-    pool, results, dispatcher, ledger = parts.pool, parts.results, parts.services.dispatcher, parts.services.ledger
+    pool, results, dispatcher = parts.pool, parts.results, parts.services.dispatcher
     assert source is not None
     seen: object = None
     while not consumer.stopping.is_set():
         # The inputs to the prefetch and the set of consumed queues. They are unchanged in most iterations.
-        state = pool.size, dispatcher.deferred, ledger.moving, results.full, not dispatcher.started
+        state = pool.size, dispatcher.deferred, dispatcher.moving, results.full, not dispatcher.started
         if consumer.called or state != seen:
             seen = state
             consumer.run_calls()

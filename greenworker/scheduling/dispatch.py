@@ -39,6 +39,9 @@ from greenworker.scheduling.waits import RATE
 
 logger = logging.getLogger(__name__)
 
+# Messages. With a small prefetch, each few parked ones would wait for a round trip. With more, a worker could be left
+# with many slow tasks that came after them.
+MAX_PARKING_AHEAD = 200
 MAX_DEFERRAL = 600.0  # seconds; RabbitMQ closes a channel that holds a message for 30 minutes (consumer_timeout)
 SEARCH_DELAY = 20e-6  # seconds between searches for revoked requests, for each request that must be searched
 MAX_SEARCH_DELAY = 1.0
@@ -107,7 +110,8 @@ class Dispatcher:
     @property
     def moving(self) -> int:
         """The number of messages on their way to another queue by which the prefetch grows."""
-        return self._ledger.moving + self._side_queues.mover.stuck
+        mover = self._side_queues.mover
+        return max(self._ledger.moving + mover.stuck, min(mover.pending, MAX_PARKING_AHEAD))
 
     @property
     def waiting_for_rates(self) -> int:

@@ -98,7 +98,7 @@ class IdleMover:
     """For a fake settler, which moves messages itself. Set ``refuses`` to make that fail."""
 
     refuses = is_busy = is_blocked = False
-    stuck = 0
+    stuck = pending = 0
 
     def accepts(self, queue: str) -> bool:
         return not self.refuses

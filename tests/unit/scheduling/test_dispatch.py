@@ -10,9 +10,9 @@ from greenworker.execution.middleware import Middleware
 from greenworker.execution.outcome import Failed, Revoked, Succeeded
 from greenworker.execution.request import Stage
 from greenworker.protocol.waiting import mark_waiting
-from greenworker.scheduling.dispatch import MAX_DEFERRAL
+from greenworker.scheduling.dispatch import MAX_DEFERRAL, MAX_PARKING_AHEAD
 from tests.support.execution.fakes import make_request
-from tests.support.scheduling.dispatch_bench import DispatcherBench
+from tests.support.scheduling.dispatch_bench import DispatcherBench, IdleMover
 
 
 @pytest.fixture
@@ -234,3 +234,11 @@ def test_postponed_request_goes_back_to_the_front_or_to_the_broker(bench: Dispat
     bench.advance(1)
     assert [run.subject for run in bench.pool.runs] == ([first, second] if is_open else [second])
     assert first.delivery.settled is (None if is_open else Settlement.REQUEUE)
+
+
+def test_prefetch_grows_with_the_moves_under_way_up_to_a_bound(bench: DispatcherBench, monkeypatch) -> None:
+    grown = []
+    for pending in 0, 10, 5_000:
+        monkeypatch.setattr(IdleMover, "pending", pending)
+        grown.append(bench.dispatcher.moving)
+    assert grown == [0, 10, MAX_PARKING_AHEAD]
