@@ -24,6 +24,7 @@ from greenworker.cli.values import duration, json_or_text
 from greenworker.control.command_table import CURRENT
 from greenworker.control.inspect_commands import MAX_HISTORY
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, EXIT_UNAVAILABLE, UsageError
+from greenworker.protocol.control_state import to_persisted
 from greenworker.settings.command_line import WORDS, add_arguments
 from greenworker.settings.secrets import mask
 
@@ -134,6 +135,8 @@ def run(namespace: argparse.Namespace, group: Group) -> int:
         warn(
             group, "the revocation is stored on the broker anyway: greenworker nodes that start later skip these tasks"
         )
+    elif code != EXIT_OK and not namespace.destination and to_persisted(name, arguments) is not None:
+        warn(group, f"{name} is stored on the broker anyway, and stays in force until you undo it")
     return code
 
 

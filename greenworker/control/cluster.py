@@ -66,15 +66,16 @@ class Member:
 
 
 class Members:
-    """The live nodes. Only one thread at a time may modify this, but any may read ``names`` and ``count``.
+    """The live nodes. Only one thread at a time may modify this, but any may read it.
 
-    It has no clock: callers pass in the time.
+    It has no clock: callers pass in the time. ``changes`` has the latest change of each node, with its time.
     """
 
     def __init__(self, hostname: str) -> None:
         """``hostname`` is this node's name, which is needed because it also receives its own events."""
         self._hostname = hostname
         self._members: dict[str, Member] = {}
+        self.changes: dict[str, tuple[Change, float]] = {}
 
     @property
     def names(self) -> list[str]:
@@ -86,19 +87,33 @@ class Members:
         """The number of live nodes, including this one."""
         return 1 + len(self._members)
 
+    def lost_since(self, moment: float) -> dict[str, float]:
+        """Return the nodes that were lost after ``moment`` and have not come back, each with the time of its loss."""
+        return {name: at for name, (change, at) in self.changes.copy().items() if change is Change.LOST and at > moment}
+
     def on_event(self, event: NodeEvent, now: float) -> tuple[Member, Change] | None:
         """Process an event. Return the node and the change if a node joined or left."""
         known = self._members.get(event.hostname)
         if event.hostname == self._hostname or (known is None and len(self._members) >= MAX_NODES):
             return None
         if event.kind == "worker-offline":
-            if known is None or known.pid not in (event.pid, UNKNOWN_PID):
+            if known is not None and known.pid not in (event.pid, UNKNOWN_PID):
                 return None  # from the node's previous process, after a new one started
-            return self._members.pop(event.hostname), Change.LEFT
+            self._record(event.hostname, Change.LEFT, now)
+            return None if known is None else (self._members.pop(event.hostname), Change.LEFT)
         interval = event.interval or (DEFAULT_INTERVAL if known is None else known.interval)
         member = Member(event.hostname, event.pid, interval, now + MAX_MISSED_HEARTBEATS * interval)
         self._members[event.hostname] = member
-        return (member, Change.JOINED) if known is None or known.pid != event.pid else None
+        if known is not None and known.pid == event.pid:
+            return None
+        self._record(event.hostname, Change.JOINED, now)
+        return member, Change.JOINED
+
+    def _record(self, hostname: str, change: Change, now: float) -> None:
+        self.changes.pop(hostname, None)  # so that the oldest change comes first
+        self.changes[hostname] = change, now
+        if len(self.changes) > MAX_NODES:
+            del self.changes[next(iter(self.changes))]
 
     def mark_alive(self, hostname: str, now: float) -> None:
         """Record that a node replied, so it is alive. It only joins with its first event."""
@@ -114,6 +129,8 @@ class Members:
         silent = [member for member in self._members.values() if member.deadline <= now]
         for member in silent:
             del self._members[member.hostname]
+            if member.pid != UNKNOWN_PID:
+                self._record(member.hostname, Change.LOST, now)
         return [(member, Change.LOST) for member in silent if member.pid != UNKNOWN_PID]
 
     def reset_deadlines(self, now: float) -> None:

@@ -132,7 +132,7 @@ def pause_task(node: Node, task_pattern: TaskPattern) -> Any:
     Running tasks continue, and so do the other tasks of their queues. Celery nodes do not support this command.
     """
     node.task_controls.set_paused(task_pattern, True)  # even without a match: other nodes may have such tasks
-    names = _matching(node, task_pattern, "; resume_task with the same pattern undoes the pause")
+    names = _matching(node, task_pattern, ". It is paused all the same, for other nodes, until resume_task undoes that")
     return {"ok": f"{names[0] if len(names) == 1 else f'{len(names)} task names'} paused"}
 
 

@@ -179,7 +179,12 @@ def task_history(  # noqa: PLR0917 - all but the last have been released as posi
     if where:
         query = Query(**where)
         found = (task for task in found if query.matches(task.as_json()))
-    return [task.as_json() for task in heapq.nlargest(min(n, MAX_HISTORY), found, key=lambda task: task.at)]
+    running = {request.id: request for request in node.ledger.at(Stage.RUNNING)}
+    entries = []
+    for task in heapq.nlargest(min(n, MAX_HISTORY), found, key=lambda task: task.at):
+        request = running.get(task.id) if task.state == "STARTED" else None
+        entries.append({**task.as_json(), "arguments": request and node.worker.arguments_of(request)})
+    return entries
 
 
 def _held(node: Node, request: Request, now: float) -> PastTask:

@@ -42,6 +42,9 @@ class Worker(Protocol):
     def info(self) -> Mapping[str, Any]:
         """Return the ``info`` of each boot step, by step name."""
 
+    def arguments_of(self, request: Request) -> str:
+        """Return a task's arguments as a short text, without their secrets."""
+
     def end(self) -> None: ...
 
     def restart(self) -> None: ...

@@ -28,7 +28,7 @@ from greenworker.control.long_runs import LongRuns
 from greenworker.control.node import IsolationView, Node
 from greenworker.diagnosis.memory import MemorySample, find_leak
 from greenworker.diagnosis.stuck import STUCK_AFTER
-from greenworker.diagnosis.vitals import Run
+from greenworker.diagnosis.vitals import LOST_PERIOD, Run
 from greenworker.errors import GreenworkerError
 from greenworker.execution.request import Request, Stage
 from greenworker.green.cpu_wait import cpu_wait
@@ -225,6 +225,7 @@ class Vitals:
             "failing_hosts": self._failing_hosts(now),
             "host_waits": self._node.scheduler.statistics.host_waits(),
             "has_limit_store": self.has_limit_store,
+            "lost_nodes": {name: now - at for name, at in node.cluster.members.lost_since(now - LOST_PERIOD).items()},
         }
 
     @cached_property

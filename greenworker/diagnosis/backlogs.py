@@ -96,7 +96,7 @@ def _check_backlog(found: Deployment, queue: Queue) -> Iterator[Finding]:
         return
     text = f"{queue.name} {state}; {backlog:,} task(s) wait"
     if age >= MIN_PERIOD:
-        text += f", the oldest for {span(age)}"
+        text += f", the oldest for at least {span(age)}"
     if tasks:
         shares = ", ".join(f"{count / tasks.total():.0%} {name}" for name, count in tasks.most_common(MAX_NAMES))
         is_only_a_part = queue.depth and not sample

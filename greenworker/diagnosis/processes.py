@@ -1,4 +1,4 @@
-"""The findings about the processes of one supervisor, which only its own dashboard can see."""
+"""The findings that only a supervisor's own dashboard can see: about its processes, and the nodes that it misses."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import field
 
 from greenworker.base.records import record
-from greenworker.diagnosis.model import PROBLEM, RECENT, WARNING, Finding, section_for, span
+from greenworker.diagnosis.model import PROBLEM, RECENT, WARNING, Finding, listing, section_for, span
 
 MAX_PENDING_RESULTS = 100
 
@@ -32,6 +32,17 @@ class ProcessStatus:
 
 
 @record
+class MissingNode:
+    """A node that has been silent from ``since`` until ``back_at``, or until now. Both are Unix times."""
+
+    name: str = ""
+    queues: Sequence[str] = ()
+    since: float = 0.0
+    back_at: float | None = None
+    has_events: bool = True  # otherwise a clean stop would have looked the same
+
+
+@record
 class SupervisorStatus:
     """The part of ``/status`` that these rules need. ``why`` says why no process consumes."""
 
@@ -39,6 +50,7 @@ class SupervisorStatus:
     state: str = ""
     why: str = ""
     processes: Sequence[ProcessStatus] = ()
+    missing_nodes: Sequence[MissingNode] = ()
     queues_fault: str = ""
     results_fault: str = ""
     results_waiting: int = 0
@@ -47,6 +59,8 @@ class SupervisorStatus:
 def check_processes(status: SupervisorStatus) -> Iterator[Finding]:
     for process in status.processes:
         yield from _check_process(process, status)
+    for node in status.missing_nodes:
+        yield _missing(node, status.time)
     is_explained = any(each.blocked_for or each.idle_because for each in status.processes)  # by the findings above
     if status.why and not is_explained:
         level = PROBLEM if status.state == "ready" else WARNING
@@ -75,6 +89,21 @@ def _check_process(process: ProcessStatus, status: SupervisorStatus) -> Iterator
     if was_killed and status.time - process.started_at < RECENT:
         text = f"The previous process of {name} was killed {process.last_end}"
         yield Finding(WARNING, "processes", text, "", "killed", name)
+
+
+def _missing(node: MissingNode, now: float) -> Finding:
+    who = f"{node.name} (consuming {listing(node.queues)})" if node.queues else node.name
+    if node.back_at is not None:
+        text = f"{who} was silent for at least {span(node.back_at - node.since)}, until {span(now - node.back_at)} ago"
+        return Finding(WARNING, "nodes", text, "look for a crash or a blocked event loop in its log", "back", node.name)
+    text = f"{who} has not replied for at least {span(max(1.0, now - node.since))}"
+    if not node.has_events:
+        text += ". Without its heartbeats, it is not known whether it was stopped on purpose"
+        fix = "if it was not, read its log. To tell the two apart, omit --without-heartbeat and --without-gossip"
+        return Finding(WARNING, "nodes", text, fix, "no_reply", node.name)
+    text += ", and has not announced a stop"
+    fix = "read its log: it was killed, a task blocks it, or it cannot reach the broker"
+    return Finding(PROBLEM, "nodes", text, fix, "no_reply", node.name)
 
 
 def _blocked(process: ProcessStatus) -> Finding:

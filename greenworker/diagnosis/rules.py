@@ -70,6 +70,7 @@ RULES = (
     Rule(servers.check_backend),
     Rule(servers.check_clocks),
     # What is happening now
+    Rule(workers.check_lost_nodes, for_doctor),
     Rule(stuck.check_cpu),
     Rule(stuck.check_stuck, has_vitals, "stuck", "No hanging tasks keep others from starting"),
     Rule(holds.check_holds, has_vitals, "held", "No default holds back a backlog of tasks that mostly wait"),

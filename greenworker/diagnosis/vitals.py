@@ -8,6 +8,9 @@ from typing import NamedTuple
 
 from greenworker.base.records import record
 from greenworker.base.resources import STARVED
+from greenworker.base.units import HOUR
+
+LOST_PERIOD = HOUR  # for which a node is reported after it has disappeared
 
 
 class Point(NamedTuple):
@@ -162,6 +165,7 @@ class NodeVitals:
     swallowed: Mapping[str, Refusals] = field(default_factory=dict)
     failing_hosts: FailingHosts = field(default_factory=FailingHosts)
     host_waits: Mapping[str, HostWait] = field(default_factory=dict)
+    lost_nodes: Mapping[str, float] = field(default_factory=dict)  # how long ago it began to miss their heartbeats
 
     @property
     def is_starved(self) -> bool:

@@ -16,6 +16,7 @@ from greenworker.diagnosis.model import (
     Deployment,
     Finding,
     listing,
+    span,
     without_passwords,
 )
 from greenworker.diagnosis.tasks import BLOCKS, TaskSummary, summarize_tasks
@@ -54,6 +55,14 @@ def check_shared_state(found: Deployment) -> Iterator[Finding]:
             yield Finding(WARNING, "shared state", each.text, fix, "shared_state", each.task)
         else:  # it does no harm in a child, so the dashboard and the alerts leave it out
             yield Finding(WARNING, "shared state", f"{each.text}, so keep it in child processes", each.fix)
+
+
+def check_lost_nodes(found: Deployment) -> Iterator[Finding]:
+    """Report the nodes that the others miss. The dashboard knows more: see ``check_processes``."""
+    lost = {name: ago for node in found.vitals.values() for name, ago in node.lost_nodes.items()}
+    for name in sorted(lost.keys() - found.nodes.keys()):
+        text = f"{name} was lost {span(lost[name])} ago: its heartbeats ended, and it has not announced a stop"
+        yield Finding(WARNING, "nodes", text, "read its log: it was killed, or cannot reach the broker")
 
 
 def check_task_controls(found: Deployment) -> Iterator[Finding]:

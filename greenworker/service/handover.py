@@ -13,6 +13,7 @@ The new process starts while the old one still runs, and has the same node name 
 from __future__ import annotations
 
 import os
+import re
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -103,6 +104,11 @@ class Handover:
             waiting, self._waiting = self._waiting, []
         for call in waiting:
             threading.Thread(target=call, name="handover", daemon=True).start()
+
+
+def is_temporary_name(name: str) -> bool:
+    """Return whether this is a name from ``Handover.reply_name``, which disappears without notice."""
+    return re.search(r"\.(old|new)-\d+@", name) is not None
 
 
 def process_exists(pid: int) -> bool:

@@ -36,6 +36,7 @@ from greenworker.middleware.metrics import TaskMetrics
 from greenworker.middleware.start_context import StartContext
 from greenworker.pool.base import CAPABILITIES, Pool
 from greenworker.pool.size import PoolSize
+from greenworker.protocol.display import bounded_repr, bounded_text
 from greenworker.scheduling.gates.database import DatabaseGate
 from greenworker.service.early_signals import SHUTDOWN_SIGNALS, term_means_quit
 from greenworker.service.handover import Handover
@@ -56,6 +57,7 @@ from greenworker.watchdog.loop_monitor import LoopWatch
 from greenworker.watchdog.preemption import Blocker, preemption
 from greenworker.worker.engine import Engine
 from greenworker.worker.isolation import Isolation
+from greenworker.worker.masking import mask_arguments
 from greenworker.worker.process.restart import Restarter, SpawnPreflight
 from greenworker.worker.process.signals import (
     PAUSE_SIGNALS,
@@ -67,6 +69,8 @@ from greenworker.worker.process.signals import (
 from greenworker.worker.shutdown import Shutdown
 
 logger = logging.getLogger(__name__)
+
+MAX_ARGUMENT_CHARS = 500  # characters of a task's arguments to show
 
 T = TypeVar("T")
 
@@ -300,6 +304,13 @@ class WorkController:
             self.restart_wanted = True
             self.limit_shutdown()
             self._shut_down(ShutdownMode.WARM)
+
+    def arguments_of(self, request: Request) -> str:
+        """Return a task's arguments as a short text, without their secrets."""
+        message = request.message
+        args = message.argsrepr or bounded_repr(message.args)
+        kwargs = message.kwargsrepr or bounded_repr(message.kwargs)
+        return mask_arguments(request.task.app, message.task, bounded_text(f"{args} {kwargs}", MAX_ARGUMENT_CHARS))
 
     def request_reload(self) -> None:
         """Like ``restart``, but only if the current code and settings pass the preflight check. Does not wait."""

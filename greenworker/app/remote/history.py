@@ -13,6 +13,8 @@ from greenworker.app.remote.control import Control
 from greenworker.app.remote.survey import NodeReport, ask_some
 from greenworker.protocol.history import Query
 
+MAX_TWIN_DELAY = 10.0  # seconds between the times that a node stores and remembers for one run
+
 _CELERY_STATES = {"active": "STARTED", "reserved": "RECEIVED", "scheduled": "SCHEDULED"}
 _UNKNOWN = {
     **dict.fromkeys(("attempt", "runtime", "result", "due", "exception", "error", "traceback", "group", "waits_for")),
@@ -65,11 +67,21 @@ def search_nodes(
 
 
 def merge_entries(stored: Sequence[dict[str, Any]], remembered: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the stored entries, and those that so far only the nodes have, latest first."""
+    """Return the stored entries, and those that so far only the nodes have, latest first.
+
+    A failed task that is sent again counts its attempts anew, so two runs may differ only in their time.
+    """
     identity = itemgetter("id", "attempt", "state", "node")
-    known = set(map(identity, stored))
+    unstored: dict[Any, list[dict[str, Any]]] = {}
+    for entry in remembered:
+        unstored.setdefault(identity(entry), []).append(entry)
+    for entry in stored:
+        similar = unstored.get(identity(entry), [])
+        delays = [abs(each["at"] - entry["at"]) for each in similar]
+        if delays and min(delays) < MAX_TWIN_DELAY:
+            del similar[delays.index(min(delays))]
     entries = [{**_UNKNOWN, **entry} for entry in stored]
-    entries += (entry for entry in remembered if identity(entry) not in known)
+    entries += (entry for similar in unstored.values() for entry in similar)
     return sorted(entries, key=lambda entry: -entry["at"])
 
 

@@ -153,34 +153,37 @@ def survey(
             if not health.alarms:  # otherwise the alarm is the better explanation
                 raise
     asked = nodes and bool(found or not health.alarms)
+    is_worker = commands is not None
+    if commands is None:
+        commands = [] if health.blocked else _read_commands(app.settings)
+    paused = {each.arguments["queue"] for each in commands if each.command == "pause"}
     known = {*queues, *app.known_queues()}
     for node in found.values():
         known.update(node.queues, node.known_queues, node.delayed)
-    names = sorted(known or app.settings.worker.consumed_queues)
+    names = sorted(paused.union(known or app.settings.worker.consumed_queues))
     listed, breakers = _read_limits(app.settings)
-    if commands is None and not health.blocked:  # a worker need not: it restores the store's list from the index
+    if not is_worker and not health.blocked:  # a worker need not: it restores the store's list from the index
         listed += _read_index(driver)
     sides = [side for side in dict.fromkeys(listed) if side.origin in names]
     sides = sorted(sides, key=lambda side: (side.key not in breakers, side.idle))[:max_side_queues]
-    if commands is None:
-        commands = [] if health.blocked else _read_commands(app.settings)
     patterns = pause_patterns(commands)
     pauses = [paused_queue(name, pattern) for pattern in patterns for name in names]
     counts = driver.count_queues(list({*names, *map(dead_name, names), *(side.name for side in (*sides, *pauses))}))
     reported = {**(assumed or {}), **found}
     resumed: Counter[str] = Counter()  # they wait for a worker of their queue to move them back
+    held = sum((Counter(node.delayed) for node in found.values()), Counter[str]())
     for side in pauses:
+        held[side.origin] += counts.queues[side.name].depth or 0
         if not patterns[side.task]:
             resumed[side.origin] += counts.queues[side.name].depth or 0
-    on_broker = _demand_on_broker(counts, reported, sides, breakers, commands, resumed=resumed)
+    on_broker = _demand_on_broker(counts, reported, sides, breakers, paused, resumed=resumed)
     demand = sum((Counter(node.demand) for node in reported.values()), on_broker)
-    held = sum((Counter(node.delayed) for node in found.values()), resumed.copy())
     limited: dict[str, Counter[str]] = {}
     for side in sides:
         held[side.origin] += counts.queues[side.name].depth or 0
         if side.key not in breakers:
             limited.setdefault(side.origin, Counter())[side.task] += counts.queues[side.name].depth or 0
-    queue_reports = [_queue_report(name, counts, held[name], found, asked) for name in names]
+    queue_reports = [_queue_report(name, counts, held[name], found, asked, is_paused=name in paused) for name in names]
     return Survey(
         health,
         found,
@@ -206,13 +209,12 @@ def _demand_on_broker(
     nodes: Mapping[str, NodeReport],
     sides: Sequence[SideQueue],
     breakers: Mapping[str, Breaker],
-    commands: Sequence[PersistedCommand],
+    paused: set[str],
     *,
     resumed: Counter[str],
 ) -> Counter[str]:
     """Count by queue. Without a worker, tasks that wait for a limit count as one, or none would start."""
     consumed = {name for node in nodes.values() for name in node.queues if name not in node.paused}
-    paused = {each.arguments["queue"] for each in commands if each.command == "pause"}
     paused = paused.union(*(node.paused for node in nodes.values())) - consumed
     per_worker = {name for node in nodes.values() for name in node.worker_limits}
     waiting = Counter({name: (each.depth or 0) + each.due + resumed[name] for name, each in counts.queues.items()})
@@ -282,8 +284,9 @@ def impatient_driver(settings: Settings) -> Driver:
 
 
 def _queue_report(
-    name: str, counts: BrokerCounts, held: int, nodes: Mapping[str, NodeReport], asked: bool
+    name: str, counts: BrokerCounts, held: int, nodes: Mapping[str, NodeReport], asked: bool, *, is_paused: bool
 ) -> QueueReport:
+    """``is_paused`` is what the broker has stored, which counts if no worker has the queue."""
     own = counts.queues[name]
     having = sorted(node for node, report in nodes.items() if name in report.queues)
     consuming = [node for node in having if name not in nodes[node].paused]
@@ -294,7 +297,7 @@ def _queue_report(
         own.oldest,
         None if own.delayed is None else own.delayed + held,
         0 if name.endswith(SUFFIX) else counts.queues[dead_name(name)].depth or 0,
-        bool(having) and not consuming,
+        not consuming if having else is_paused and not own.consumers,
         having,
         prefetched=sum(node.prefetched.get(name, 0) - node.rate_limited.get(name, 0) for node in nodes.values()),
     )

@@ -9,6 +9,7 @@ from typing import Any
 from greenworker.diagnosis.model import Deployment
 from greenworker.diagnosis.wire import read
 from greenworker.protocol.metrics import MAX_SERIES
+from greenworker.supervisor.web.roster import Roster
 
 SILENT_TIMEOUT = 40.0  # seconds for which a node that no longer replies is still listed: it may only be busy
 MAX_IDS = 10
@@ -22,10 +23,11 @@ class Fleet:
     """
 
     def __init__(self) -> None:
+        self.roster = Roster()
         self.forget()
 
     def forget(self, fault: str = "") -> None:
-        """Drop all that is known."""
+        """Drop all that is known, except the roster."""
         self.fault = fault
         self.measured_at: float | None = None
         self.nodes: dict[str, dict[str, Any]] = {}
@@ -42,10 +44,11 @@ class Fleet:
         self.observed = read(Deployment, answer.get("observed", {}))  # an older worker has none
         if not answer["nodes"]:  # then no queue seems to have a consumer
             return
+        self.roster.note_poll(answer["nodes"])
         self.nodes = {
             name: {key: node[key] for key in ("name", "kind", "queues", "at")} | {"state": "no reply"}
             for name, node in before.items()
-            if name not in answer["nodes"] and now - node["at"] < SILENT_TIMEOUT
+            if name not in answer["nodes"] and now - node["at"] < SILENT_TIMEOUT and not self.roster.has_stopped(name)
         }
         doubtful = {queue for node in self.nodes.values() for queue in node["queues"]}
         for name, node in answer["nodes"].items():

@@ -19,7 +19,7 @@ import greenworker
 from greenworker.base.records import record
 from greenworker.diagnosis.backlogs import age_of
 from greenworker.diagnosis.model import LEVELS, Deployment, Queue
-from greenworker.diagnosis.processes import SupervisorStatus, check_processes
+from greenworker.diagnosis.processes import MissingNode, SupervisorStatus, check_processes
 from greenworker.diagnosis.rules import check_deployment
 from greenworker.diagnosis.schedule import timetable
 from greenworker.diagnosis.vitals import NodeVitals
@@ -191,6 +191,7 @@ class Overview:
         self.totals = totals
         self.backlog: Mapping[str, Mapping[str, Any]] = {}
         self.backlog_error = ""
+        self._backlog_at: float | None = None  # Unix time
         self.fleet = Fleet()
         self._evicted: int | None = None  # keys that the broker has evicted so far
         self._evicted_at: float | None = None  # when that number last grew
@@ -220,6 +221,7 @@ class Overview:
     def set_backlog(self, backlog: Mapping[str, Mapping[str, Any]], error: str) -> None:
         """Take in a measurement, or the reason why there is none."""
         self.backlog, self.backlog_error = backlog, error
+        self._backlog_at = time.time() if backlog else None
         evicted = backlog.get("broker", {}).get("evicted_keys")
         if evicted is not None:
             if self._evicted is not None and evicted > self._evicted:
@@ -276,6 +278,7 @@ class Overview:
                 **task_totals,
             },
             "processes": [self.process(child) for child in workers],
+            "missing_nodes": [asdict(node) for node in self.missing_nodes()],
             "tasks": tasks,
             "isolation": self.isolation(),
             "concurrency": self.concurrency(),
@@ -291,6 +294,7 @@ class Overview:
                 for (exception, task), found in sorted(self.totals.failures.items(), key=lambda item: -item[1].last_at)
             ],
             "queues": queues[:MAX_QUEUES],
+            "queues_at": self._backlog_at,
             "queues_fault": reason_for(detailed, self.backlog_error),
             "results_fault": reason_for(detailed, self.results_fault),
             "broker": {**self.backlog.get("broker", {}), "evicted_at": self._evicted_at},
@@ -305,6 +309,11 @@ class Overview:
         found = self._deployment(status, detailed)
         schedule = [asdict(entry) for entry in timetable(found)]
         return {**status, "findings": worst_first(status, found), "schedule": schedule}
+
+    def missing_nodes(self) -> list[MissingNode]:
+        """Return the missing nodes, except this supervisor's processes, about which it knows more."""
+        own = set(map(name_of, self.workers))
+        return [node for node in self.fleet.roster.missing() if node.name not in own]
 
     def _deployment(self, status: Mapping[str, Any], detailed: bool) -> Deployment:
         """Return what the rules need. Unless ``detailed``, it has no lines of code and no texts from messages."""
@@ -415,6 +424,7 @@ class Overview:
         for name in {**paused_since, **depths}:
             seen = self.fleet.queues.get(name, {})
             queue = {"name": name, "depth": depths.get(name), "oldest_age": ages.get(name), "dead": dead.get(name)}
+            queue["is_oldest_exact"] = name in self.backlog.get("exact_ages", ())
             queue["demand"] = self.backlog.get("demand", {}).get(name)
             queue["prefetched"] = self.backlog.get("prefetched", {}).get(name, 0)
             queue["paused_since"] = paused_since.get(name)

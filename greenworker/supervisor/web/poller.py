@@ -1,12 +1,14 @@
 """Asks one worker, again and again, about the queues and about the other nodes.
 
 Rule: every node answers every supervisor that asks, so the nodes are asked often only for an open dashboard, rarely for
-Prometheus unless it declines that, and otherwise never. The queues are always measured, for the history.
+Prometheus unless it declines that, and otherwise only once, when they join, for their queues. The queues are always
+measured, for the history.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import time
@@ -36,7 +38,7 @@ PER_QUEUE, PER_MESSAGE, PER_NODE = 0.05, 5e-6, 0.25
 class Poller:
     """Keeps ``overview.backlog`` and ``overview.fleet`` up to date. ``ask`` sends a query to any responsive worker."""
 
-    def __init__(self, overview: Overview, ask: Callable[[str], Awaitable[Any]]) -> None:
+    def __init__(self, overview: Overview, ask: Callable[..., Awaitable[Any]]) -> None:
         self._overview = overview
         self._ask = ask
         self._seen_at = dict.fromkeys(CLIENTS, -math.inf)  # monotonic, like the next two
@@ -57,6 +59,8 @@ class Poller:
 
     async def _poll(self) -> None:
         overview, now = self._overview, time.monotonic()
+        for child in overview.workers:
+            overview.fleet.roster.note_changes(child.metrics.get("node_changes", {}))  # 0.11.0 reports none
         if not overview.backlog and not any(child.report.ready for child in overview.workers):
             return  # the workers are starting
         present = [row for client, row in CLIENTS.items() if now - self._seen_at[client] < row[0]]
@@ -76,7 +80,7 @@ class Poller:
     async def _poll_nodes(self) -> bool:
         """Poll the nodes and, with them, the queues. Return whether that has worked."""
         try:
-            answer = await self._ask("fleet")
+            answer = await self._survey("fleet")
         except BadRequestError as exc:
             self._overview.fleet.forget(str(exc))
             return False
@@ -86,7 +90,7 @@ class Poller:
 
     async def _poll_queues(self) -> None:
         try:
-            backlog = await self._ask("backlog")
+            backlog = await self._survey("backlog")
         except BadRequestError as exc:
             if not self._overview.backlog_error:
                 logger.info("Queue depths are unavailable: %s", exc)
@@ -94,6 +98,15 @@ class Poller:
         else:
             self._store(backlog)
 
+    async def _survey(self, query: str) -> Any:
+        """Ask about all queues, including those that the worker is too new to have seen in use."""
+        if queues := self._overview.fleet.roster.queues:
+            with contextlib.suppress(BadRequestError):  # 0.11.0 lacks this query, and the next reports other errors
+                await self._ask("include_queues", names=list(queues))
+        return await self._ask(query)
+
     def _store(self, backlog: Any, error: str = "") -> None:
         self._queues_at = time.monotonic()
+        filled = [name for key in ("depths", "dead") for name, count in backlog.get(key, {}).items() if count]
+        self._overview.fleet.roster.note_consumers(backlog.get("consumers", {}), filled)
         self._overview.set_backlog(backlog, error)

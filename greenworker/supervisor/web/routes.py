@@ -32,6 +32,7 @@ from greenworker.supervisor.web.fleet import reason_for, visible
 from greenworker.supervisor.web.metrics import render_metrics
 from greenworker.supervisor.web.overview import Overview, Totals, blocked_for, name_of
 from greenworker.supervisor.web.poller import Poller
+from greenworker.supervisor.web.replies import describe_replies
 from greenworker.supervisor.web.server import BadRequestError, Certificate, HttpRequest, HttpResponse, HttpServer
 
 logger = logging.getLogger(__name__)
@@ -364,12 +365,15 @@ class HttpRoutes:
     async def _broadcast(self, command: str, **arguments: Any) -> Any:
         """Send a remote-control command to all nodes, including those on other hosts."""
         answers = await self._ask_one("broadcast", command=command, arguments=arguments)
-        done = [answer["ok"] for answer in answers.values() if "ok" in (answer or {})]
-        if done:
-            texts = "; ".join(list(dict.fromkeys(done))[:5])
-            return {"ok": f"{texts} ({len(done)} {'node' if len(done) == 1 else 'nodes'})"}
-        errors = "; ".join(f"{node}: {answer}" for node, answer in answers.items())
-        raise BadRequestError(HTTPStatus.CONFLICT, errors or "no node replied; the command is stored on the broker")
+        overview = self._overview
+        missing = [node.name for node in overview.missing_nodes() if node.back_at is None]
+        expected = {*overview.fleet.nodes, *missing, *map(name_of, overview.responsive())}
+        expected.update(name_of(child) for child in overview.workers if blocked_for(child))
+        silent = [name for name in expected - set(answers) if not overview.fleet.roster.has_stopped(name)]
+        text = describe_replies(command, answers, silent)
+        if not any("ok" in (answer or {}) for answer in answers.values()):
+            raise BadRequestError(HTTPStatus.CONFLICT, text or "no node has replied")
+        return {"ok": text}
 
     # --- requests to workers ----------------------------------------------------------------------------------------
 

@@ -23,18 +23,18 @@ from greenworker.app.remote.dead_letters import (
     find_dead_letters,
     requeue_dead_letters,
 )
+from greenworker.base import patterns
 from greenworker.errors import GreenworkerError
 from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.request import Request, Stage
 from greenworker.green.stacks import format_stack, thread_stack
 from greenworker.middleware.costs import NewCosts
 from greenworker.protocol.dead_letters import has_body
-from greenworker.protocol.display import bounded_repr, bounded_text
+from greenworker.protocol.display import bounded_text
 from greenworker.protocol.metrics import MAX_SERIES
 from greenworker.results.progress import progress_of
 from greenworker.settings.urls import NO_RESULTS, is_rpc
 from greenworker.watchdog.preemption import find_request
-from greenworker.worker.masking import mask_arguments
 from greenworker.worker.process.failed_tasks import FailedQueries
 from greenworker.worker.process.history import HistoryQueries
 from greenworker.worker.process.survey import REPLY_TIMEOUT, Surveyor
@@ -43,11 +43,12 @@ if TYPE_CHECKING:
     from greenworker.middleware.metrics import TaskMetrics
     from greenworker.worker.controller import WorkController
 
-MAX_ARGUMENT_CHARS = 500  # characters of a task's arguments to show
+MAX_FAULT_CHARS = 500
 MAX_SCANNED = 10_000  # dead letters to scan for the selected ids
 RESULTS_OUTAGE_LIMIT = 10.0  # seconds; a failover of the result store is usually shorter
 MAX_QUEUES = 500
 PROGRESS_LOCK_TIMEOUT = 1.0  # seconds
+CHANGES_WINDOW = 60.0  # seconds for which a change of another node is reported
 
 
 class WorkerInspector:
@@ -81,16 +82,26 @@ class WorkerInspector:
             "prefetched": len(worker.ledger) - len(running),
             "demand": dict(worker.consumer.node.dispatcher.demand().most_common(MAX_QUEUES)),
             "results_waiting": worker.consumer.parts.results.waiting,
-            "results_fault": bounded_text(worker.consumer.parts.results.fault, MAX_ARGUMENT_CHARS),
+            "results_fault": bounded_text(worker.consumer.parts.results.fault, MAX_FAULT_CHARS),
             "lag": max(worker.loop_watch.lag.delays(), default=0.0),
             "running": dict(by_task.most_common(MAX_SERIES)),
             "queues": {name: paused.get(name) for name in worker.consumer.queues.names[:MAX_QUEUES]},
             "isolation": summarize_isolation(worker.isolation.info()),
             "concurrency": dict(limits),
             "services": statistics.services(),
+            "node_changes": self._node_changes(),
             "added": self._added(),
             "costs": self._new_costs.take(),
             **self._measures.take(),
+        }
+
+    def _node_changes(self) -> dict[str, tuple[str, float]]:
+        """Return the nodes that have lately joined, left or been lost, each with that change and its Unix time."""
+        now = time.monotonic()
+        return {
+            name: (change.value, time.time() - (now - at))
+            for name, (change, at) in self._worker.consumer.cluster.members.changes.copy().items()
+            if now - at < CHANGES_WINDOW
         }
 
     def _added(self) -> dict[str, float]:
@@ -134,7 +145,7 @@ class WorkerInspector:
         if found is None:
             return {"id": "", "name": "", "queue": "", "age": 0.0, "stack": format_stack(stack)}
         own = list(itertools.takewhile(lambda frame: frame.f_code.co_filename not in BODY_CALLER_FILES, stack))
-        return {**_describe(found[0], time.monotonic(), False), "stack": format_stack(own)}
+        return {**_describe(found[0], time.monotonic()), "stack": format_stack(own)}
 
     # --- queries ----------------------------------------------------------------------------------------------------
 
@@ -145,6 +156,7 @@ class WorkerInspector:
             "stack": self._stack,
             "progress": self._progress,
             "backlog": self._surveyor.backlog,
+            "include_queues": self._surveyor.include_queues,
             "fleet": self._surveyor.fleet,
             "tasks": self._surveyor.tasks,
             "search": self._history.search,
@@ -170,7 +182,8 @@ class WorkerInspector:
         now = time.monotonic()
         running = [each for each in self._worker.ledger.at(Stage.RUNNING) if task in (None, each.name)]
         oldest = heapq.nsmallest(limit, running, key=lambda request: request.started_at)
-        return {"total": len(running), "running": [_describe(request, now, detailed) for request in oldest]}
+        rows = [_describe(each, now) | ({"args": self._worker.arguments_of(each)} if detailed else {}) for each in oldest]
+        return {"total": len(running), "running": rows}
 
     def _stack(self, id: str) -> dict[str, Any] | None:
         """Return a task's details and stack, or None if it is not running here."""
@@ -181,7 +194,7 @@ class WorkerInspector:
         if request.child is not None and not stack:
             stack = f"No stack yet: the task runs in child process {request.child.pid}."
         return {
-            **_describe(request, time.monotonic(), False),
+            **_describe(request, time.monotonic()),
             "stack": stack or "No stack: the task has just finished or resumed.",
         }
 
@@ -202,9 +215,25 @@ class WorkerInspector:
 
     def _broadcast(self, command: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
         """Send a remote-control command to all nodes, and return their replies by node name."""
+        if command == "pause_task":
+            self._require_task(arguments["task_pattern"])
+        elif command == "max_running" and arguments["count"]:
+            self._require_task(patterns.escape(arguments["task_name"]))
         control = self._worker.app.control
         replies = control.broadcast(command, arguments, reply=True, timeout=REPLY_TIMEOUT) or []
         return {node: answer for reply in replies for node, answer in reply.items()}
+
+    def _require_task(self, pattern: str) -> None:
+        """Refuse a mistyped name before the command is sent, because it is stored whatever the nodes reply."""
+        if patterns.matching(self._worker.app.tasks, pattern):
+            return
+        lists = [reply for reply in self._broadcast("registered", {}).values() if isinstance(reply, list)]
+        names = {entry.partition(" [")[0] for entries in lists for entry in entries}  # options follow in brackets
+        if not patterns.matching(names, pattern):
+            raise GreenworkerError(
+                f"Nothing was changed, because no running worker has a task that matches {pattern}. Check the "
+                "spelling. If its workers are down, use greenworker control, which stores the command for them"
+            )
 
     # --- dead letters -----------------------------------------------------------------------------------------------
 
@@ -261,17 +290,10 @@ def _select(letters: Iterator[FoundDeadLetter], ids: Sequence[str]) -> Iterator[
                 return
 
 
-def _describe(request: Request, now: float, detailed: bool) -> dict[str, Any]:
-    message = request.message
-    details = {
+def _describe(request: Request, now: float) -> dict[str, Any]:
+    return {
         "id": request.id,
         "name": request.name,
         "queue": request.delivery.queue,
         "age": round(now - request.started_at, 3),
     }
-    if detailed:
-        args = message.argsrepr or bounded_repr(message.args)
-        kwargs = message.kwargsrepr or bounded_repr(message.kwargs)
-        text = bounded_text(f"{args} {kwargs}", MAX_ARGUMENT_CHARS)
-        details["args"] = mask_arguments(request.task.app, message.task, text)
-    return details

@@ -28,6 +28,7 @@ from greenworker.app.remote.vitals import collect_vitals
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.beat.report import schedule_report
 from greenworker.consumer.backlog import Backlog
+from greenworker.control.cluster import Change
 from greenworker.errors import GreenworkerError, MalformedMessage
 from greenworker.middleware.history import SCHEDULED
 from greenworker.protocol.message import Limits, decode_task
@@ -55,19 +56,43 @@ class Surveyor(Backlog):
         self._last_nodes: tuple[float, Mapping[str, NodeReport]] = (0.0, {})  # with the monotonic time of the survey
         self._other_queues: list[str] = []
         self._other_queues_deadline = 0.0
+        self._included: Sequence[str] = ()
+        self._introduced: dict[tuple[str, float], Any] = {}  # replies to active_queues, by node and time of joining
+
+    def include_queues(self, names: Sequence[str]) -> dict[str, Any]:
+        """Cover these queues in later answers, even if no node names them."""
+        self._included = names
+        return {}
 
     def backlog(self) -> dict[str, Any]:
-        """Return the state of the broker and its queues, without asking any node."""
+        """Return the state of the broker and its queues, without asking any node but those that are new."""
         with self._one_at_a_time():
             asked_at, nodes = self._last_nodes
             recent = nodes if time.monotonic() - asked_at < DEMAND_MAX_AGE else {}
-            return self._backlog(self._survey(self._queues(), recent, nodes=False))
+            found = self._survey(self._queues(), recent, nodes=False)
+            backlog = self._backlog(found)
+            if self._app.settings.cluster.control and not found.broker.alarms:
+                backlog["consumers"] = self._queues_of_members()
+            return backlog
+
+    def _queues_of_members(self) -> dict[str, list[str]]:
+        """Ask each node once, so that its queues are known if it dies before anybody has opened the dashboard."""
+        changes = self.consumer.cluster.members.changes.copy()
+        members = [(name, at) for name, (change, at) in changes.items() if change is Change.JOINED]
+        new = [name for name, at in members if (name, at) not in self._introduced]
+        replies = ask_some(self._app.control, "active_queues", {}, new, KNOWN_NODE_TIMEOUT)
+        self._introduced = {(name, at): self._introduced.get((name, at), replies.get(name)) for name, at in members}
+        return {
+            name: [queue["name"] for queue in reply]
+            for (name, _), reply in self._introduced.items()
+            if isinstance(reply, list)
+        }
 
     def fleet(self) -> dict[str, Any]:
         """Return the nodes, their errors and vitals, the queues as they see them, and the schedule."""
         with self._one_at_a_time():
             asks = self._app.settings.cluster.control
-            queues = dict.fromkeys((*self.consumer.queues.names, *self._app.settings.service_queues))
+            queues = dict.fromkeys((*self.consumer.queues.names, *self._app.settings.service_queues, *self._included))
             found = self._survey(list(queues), {}, nodes=asks)
             self._last_nodes = time.monotonic(), found.nodes
             ours = [name for name, node in found.nodes.items() if node.clock_offset is not None]
@@ -171,9 +196,9 @@ class Surveyor(Backlog):
             return {"count": purge.run().total(), "notes": [*purge.notes, *filter(None, [purge.order_notice])]}
 
     def _queues(self) -> list[str]:
-        """Return the queues of this service, and those that the nodes named when they were last asked."""
+        """Return the queues of this service, the included ones, and those that the nodes named when last asked."""
         theirs = (name for node in self._last_nodes[1].values() for name in (*node.queues, *node.known_queues))
-        return sorted({*self.consumer.queues.names, *self._app.settings.service_queues, *theirs})
+        return sorted({*self.consumer.queues.names, *self._app.settings.service_queues, *self._included, *theirs})
 
     def _prefetched(self) -> Counter[str]:
         """Count the tasks that wait in this worker now, and in the other nodes when they were last asked."""
@@ -204,6 +229,8 @@ class Surveyor(Backlog):
                 "paused_tasks": [asdict(each) for each in found.paused_tasks],
             },
             "ages": {each.name: max(each.oldest or 0.0, here[each.name] or 0.0) or None for each in found.queues},
+            "exact_ages": [queue.name for queue in found.queues if queue.oldest is not None],
+            "consumers": {name: node.queues for name, node in found.nodes.items()},
             "dead": {queue.name: queue.dead for queue in found.queues},
             "broker": asdict(found.broker),
         }

@@ -18,7 +18,7 @@ from greenworker.supervisor.web.overview import worst_first
 from tests.conftest import skip_or_fail
 from tests.support.monitoring import browser as browser_support
 from tests.support.monitoring.browser import Browser
-from tests.support.monitoring.dashboard import MARKUP, TOKEN, click, go, reload, text_of, wait_for_list
+from tests.support.monitoring.dashboard import MARKUP, TOKEN, click, go, picture, reload, text_of, wait_for_list
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
 from tests.support.worker import Worker
@@ -200,7 +200,12 @@ def test_blocking_task_is_listed_first_with_its_stack(scene: Scene, browser: Bro
         assert browser.evaluate(text_of("faults")).startswith("Blocked")
         click(browser, "Show its stack", "#faults")
         browser.wait_for(f"{text_of('details-text')}.includes('posix.open(gate')")
-        browser.press("Escape")
+        click(browser, "Terminate", "#details")
+        assert re.search(r"control revoke \S+\nkill -9 \d+", browser.wait_for(text_of("question-more")))
+        assert browser.evaluate("document.getElementById('question-yes').hidden")
+        picture(browser, "blocking")
+        click(browser, "Cancel", "#question")
+        click(browser, "Close", "#details")
         go(browser, "tasks")
         browser.wait_for(f"{text_of('found-note')}.includes('no worker can answer now')")
         assert re.search(r"status of 503 .*/search\?", browser.errors.pop()), "the only request that may fail"

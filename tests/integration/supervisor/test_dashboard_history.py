@@ -16,7 +16,7 @@ from greenworker.protocol.history import LONG_PERIOD, PERIODS, SHORT_PERIOD, Per
 from tests.conftest import skip_or_fail
 from tests.support.broker.history import add, ids
 from tests.support.monitoring import browser as browser_support
-from tests.support.monitoring.dashboard import MARKUP, TOKEN, click, go, reload, text_of, wait_for_list
+from tests.support.monitoring.dashboard import MARKUP, TOKEN, click, forget_token, go, reload, text_of, wait_for_list
 from tests.support.monitoring.history import SECTIONS, count_ended, open_shop
 from tests.support.polling import wait_until
 
@@ -60,7 +60,7 @@ def test_search_by_key_leads_to_attempts_parent_and_children(browser):
     browser.wait_for(f"{text_of('task-title')} === 'shop.order' && {text_of('children')}.includes('Failed')")
     assert browser.evaluate("document.querySelector('main img')") is None
 
-    click(browser, "Forget token")
+    forget_token(browser)
     browser.wait_for(f"{text_of('task-note')}.includes('Enter the token')")
     browser.wait_for("!document.querySelector('main').textContent.includes('onerror')")
     assert browser.evaluate("fetch('search?search=acme').then(answer => answer.status)") == 401
@@ -147,9 +147,14 @@ def test_search_has_pages_an_end_and_an_address(shop, browser):
     click(browser, "Older runs")
     wait_for_ids(131, 33)
 
-    browser.evaluate("document.getElementById('found-until').value = 'noon'")
+    for wrong in "noon", "2031-02-31 14:00", "2031-02-29":
+        browser.evaluate(f"document.getElementById('found-until').value = {wrong!r}")
+        click(browser, "Search")
+        assert f"got {wrong}" in browser.evaluate(text_of("said"))
+    browser.evaluate("document.getElementById('found-until').value = '2100-01-31'")
     click(browser, "Search")
-    assert "got noon" in browser.evaluate(text_of("said"))
+    browser.wait_for("document.getElementById('found-until').value === '2100-01-31T23:59:59+05:30'")
+    wait_for_ids(229, 132)
     browser.evaluate(f"document.getElementById('found-until').value = new Date({start}000).toLocaleString('sv')")
     click(browser, "Search")
     wait_for_ids(149, 51)
@@ -192,6 +197,9 @@ def test_a_failed_task_is_retried_from_its_page(shop, browser):
         picture(browser, "retry")
         click(browser, "Retry", "#task-view")
         browser.wait_for(f"{text_of('said')} === '1 task sent again'")
+        browser.wait_for("document.querySelectorAll('#attempts tbody tr .bad').length === 2")
+        browser.wait_for("!document.getElementById('task-retry').hidden")
+        picture(browser, "retried")
         wait_until(lambda: len(ids(store, id=task_id)) == 2, 40.0)
         add(store, "gone", state="FAILURE")
     browser.evaluate("location.hash = 'task/id=gone'")

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+
 from tests.support.monitoring.browser import Browser
 
 TOKEN = "0123456789abcdef"
@@ -14,6 +17,19 @@ def reload(browser: Browser, token: str) -> None:
     browser.open(browser.evaluate("location.origin"))
     # The page's last request after loading fills this note.
     browser.wait_for("!window.isOld && document.getElementById('kept-note')?.textContent")
+
+
+def forget_token(browser: Browser) -> None:
+    browser.evaluate("window.isOld = true")
+    click(browser, "Forget token")
+    browser.wait_for("!window.isOld && document.getElementById('token-button')?.hidden === false")
+
+
+def picture(browser: Browser, name: str) -> None:
+    """Take a screenshot if PICTURES names a folder for it."""
+    if folder := os.environ.get("PICTURES"):
+        browser.picture(Path(folder, f"dashboard-{name}.png"), 1280, "light")
+        browser.resize(1280, 800)
 
 
 def text_of(name: str) -> str:

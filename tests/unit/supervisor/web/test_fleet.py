@@ -79,7 +79,7 @@ def test_poll_frequency_depends_on_client_and_fleet_size(
 
     monkeypatch.setattr(poller, "time", SimpleNamespace(monotonic=lambda: now))
     monkeypatch.setattr(poller, "asyncio", SimpleNamespace(sleep=sleep))
-    supervisor: Any = SimpleNamespace(workers=[SimpleNamespace(report=Report(ready=True))])
+    supervisor: Any = SimpleNamespace(workers=[SimpleNamespace(report=Report(ready=True), metrics={})])
     polling = poller.Poller(Overview(supervisor, Totals()), ask)
     with pytest.raises(TimeoutError):
         asyncio.run(polling.run())
