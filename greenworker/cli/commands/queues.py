@@ -22,7 +22,8 @@ SUMMARY = "List the queues, with their waiting, delayed and dead tasks."
 DESCRIPTION = """\
 List the queues that the app or a running worker declares or routes to. Add others, such as those that a router function
 chooses, with -Q. Waiting tasks are in the queue, or prefetched by one of greenworker's workers. Delayed tasks wait for
-an ETA, a retry or a limit. ? means that the broker does not tell. --json adds each queue's demand, for autoscalers.
+an ETA, a retry or a limit, or are paused by name. ? means that the broker does not tell. --json adds each queue's
+demand, for autoscalers.
 
 --by-key lists the keys of limits, such as customers, that have the most waiting tasks. Pass the app and the INI file of
 the workers."""

@@ -396,7 +396,7 @@ METRICS = (
     MetricRow(
         "greenworker_tasks_delayed",
         "gauge",
-        "Tasks that wait for their ETA, a retry or a rate limit, on the broker and in all nodes.",
+        "Tasks that wait for their ETA, a retry or a rate limit, or are paused, on the broker and in all nodes.",
         (),
         _if_known(lambda overview: overview.fleet.delayed),
     ),

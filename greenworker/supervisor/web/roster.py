@@ -83,7 +83,7 @@ class Roster:
                 node = self._nodes.setdefault(name, KnownNode(now))
                 node.seen_at = now
                 node.queues = queues
-        self.queues.update({name: now for name in filled if name in self.queues})
+        self.queues.update(dict.fromkeys(filled, now))
         latest = heapq.nlargest(MAX_QUEUES, self.queues.items(), key=itemgetter(1))
         self.queues = {name: at for name, at in latest if now - at < QUEUE_TTL}
         self._nodes = {name: node for name, node in self._nodes.items() if now - node.seen_at < LOST_PERIOD}

@@ -182,7 +182,9 @@ class WorkerInspector:
         now = time.monotonic()
         running = [each for each in self._worker.ledger.at(Stage.RUNNING) if task in (None, each.name)]
         oldest = heapq.nsmallest(limit, running, key=lambda request: request.started_at)
-        rows = [_describe(each, now) | ({"args": self._worker.arguments_of(each)} if detailed else {}) for each in oldest]
+        rows = [
+            _describe(each, now) | ({"args": self._worker.arguments_of(each)} if detailed else {}) for each in oldest
+        ]
         return {"total": len(running), "running": rows}
 
     def _stack(self, id: str) -> dict[str, Any] | None:

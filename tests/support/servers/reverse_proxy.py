@@ -39,7 +39,7 @@ def reverse_proxy(target_port: int, folder: Path) -> Iterator[str]:
                 self.end_headers()
                 self.wfile.write(response.read())
 
-        do_GET = do_POST = forward
+        do_GET = do_POST = forward  # noqa: N815 - the names that http.server calls
 
     made = make_certificates(folder)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
