@@ -421,7 +421,7 @@ class Overview:
             consumers.update(name for name, since in own.items() if not since and not child.metrics["idle_because"])
         depths, ages, dead = (self.backlog.get(key, {}) for key in ("depths", "ages", "dead"))
         queues: list[dict[str, Any]] = []
-        for name in {**paused_since, **depths}:
+        for name in {**paused_since, **(depths or self.fleet.roster.queues)}:
             seen = self.fleet.queues.get(name, {})
             queue = {"name": name, "depth": depths.get(name), "oldest_age": ages.get(name), "dead": dead.get(name)}
             queue["is_oldest_exact"] = name in self.backlog.get("exact_ages", ())

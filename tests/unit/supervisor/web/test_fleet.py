@@ -64,7 +64,9 @@ def test_poll_frequency_depends_on_client_and_fleet_size(
 ) -> None:
     now, asked = 0.0, Counter[str]()
 
-    async def ask(query: str) -> Any:
+    async def ask(query: str, **arguments: Any) -> Any:
+        if query == "include_queues":  # the worker only notes them
+            return {}
         asked[query] += 1
         found = answer(dict.fromkeys(map(str, range(nodes)), 0))
         return found if query == "fleet" else found["backlog"]
