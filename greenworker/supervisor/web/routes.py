@@ -291,7 +291,8 @@ class HttpRoutes:
         queue, limit = request.query.get("queue", ""), _number(request.query.get("limit", "50"), MAX_DEAD_LETTERS)
         answer = await self._ask_one("dead", queue=self._known_queue(queue), limit=limit)
         counted = self._overview.backlog.get("dead", {}).get(queue, 0)  # RabbitMQ does not count those being read
-        return {"total": max(counted, len(answer["letters"])), **answer}
+        listed = len(answer["letters"])
+        return {"total": listed if listed < limit else max(counted, listed), **answer}
 
     async def _failed(self, request: HttpRequest, trusted: bool) -> Any:
         try:

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import httpx
+import psutil
 import pytest
 
 from greenworker.app.remote.survey import survey
@@ -151,6 +153,40 @@ def test_blocked_worker_is_a_problem_and_then_a_warning(open_scene: OpenScene) -
         wait_for_text(browser, "headline", "^1 warning$")
 
 
+def test_celery_worker_is_a_problem_only_if_it_is_killed(open_scene: OpenScene) -> None:
+    scene = open_scene("redis")
+    (web,) = scene.start("web", http=HTTP)
+    with (
+        scene.celery_worker("killed", "-Q", "legacy", alone=False) as killed,
+        dashboard_of(web, scene.folder) as browser,
+    ):
+        with scene.celery_worker("stopped", alone=False) as stopped:
+            wait_for_text(browser, "figures", "on 3 nodes")
+            stopped.stop()
+        killed.kill()
+        wait_for_text(browser, "faults", r"killed@lab \(consuming legacy\) has not replied .* not announced a stop")
+        assert browser.evaluate(text_of("headline")) == "1 problem"
+
+
+def test_advice_for_a_task_that_blocks_the_loop_stops_it(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", broker={"lease_timeout": "2s"})
+    (scene.folder / "gated.py").write_text(load_program("page/gated"))
+    os.mkfifo(gate := scene.folder / "gate")
+    (web,) = scene.start("web", http=HTTP, arguments=["-I", "gated"])
+    with dashboard_of(web, scene.folder) as browser:
+        (task_id,) = scene.send("gated.blocks", str(gate), task_id="Jo's")
+        click(browser, "Show its stack", "#faults")
+        click(browser, "Terminate", "#details")
+        revoke, kill = map(shlex.split, browser.wait_for(text_of("question-more")).splitlines()[2:4])
+        assert revoke == ["greenworker", "control", "revoke", task_id]
+        assert int(kill[-1]) in [child.pid for child in psutil.Process(web.pid).children(recursive=True)]
+        run(scene.folder, *revoke[1:], "-b", scene.url)
+        os.kill(int(kill[-1]), signal.SIGKILL)
+        web.wait_for_line(r" ready$", DEADLINE, count=2)
+        wait_until(lambda: scene.waiting() == scene.held() == 0, DEADLINE)
+        scene.wait_notes(2, *scene.send("work"))
+
+
 # --- an operator's actions --------------------------------------------------------------------------------------------
 
 
@@ -186,8 +222,8 @@ def count_requests(browser: Browser) -> None:
 def test_double_click_acts_only_on_the_chosen_task(scene: Scene, browser: Browser) -> None:
     ids = scene.send("fail", "no stock", count=5)
     scene.wait_notes(5, *ids)
+    browser.wait_for("fetch('failed').then(answer => answer.json()).then(answer => answer.groups[0]?.count === 5)")
     go(browser, "errors")
-    browser.wait_for(f"{text_of('kept-note')}.startsWith('5 kept') || document.getElementById('kept-again').click()")
     click(browser, "Tasks of ShopError in tests.fail")
     first = "document.querySelector('#kept-tasks tbody tr')"
     browser.wait_for(f"Boolean({first})")
