@@ -162,7 +162,8 @@ def test_celery_worker_is_a_problem_only_if_it_is_killed(open_scene: OpenScene) 
     ):
         with scene.celery_worker("stopped", alone=False) as stopped:
             wait_for_text(browser, "figures", "on 3 nodes")
-            stopped.stop()
+            stopped.send(signal.SIGTERM)
+            wait_for_text(browser, "figures", "on 2 nodes")
         killed.kill()
         wait_for_text(browser, "faults", r"killed@lab \(consuming legacy\) has not replied .* not announced a stop")
         assert browser.evaluate(text_of("headline")) == "1 problem"
