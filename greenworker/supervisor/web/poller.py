@@ -8,7 +8,6 @@ measured, for the history.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 import time
@@ -100,9 +99,10 @@ class Poller:
 
     async def _survey(self, query: str) -> Any:
         """Ask about all queues, including those that the worker is too new to have seen in use."""
-        if queues := self._overview.fleet.roster.queues:
-            with contextlib.suppress(BadRequestError):  # 0.11.0 lacks this query, and the next reports other errors
-                await self._ask("include_queues", names=list(queues))
+        queues = list(self._overview.fleet.roster.queues)
+        is_rolled_back = any(child.metrics and "node_changes" not in child.metrics for child in self._overview.workers)
+        if queues and not is_rolled_back:  # 0.11.0 lacks this query
+            await self._ask("include_queues", names=queues)
         return await self._ask(query)
 
     def _store(self, backlog: Any, error: str = "") -> None:
