@@ -17,6 +17,7 @@ from greenworker.app.remote.survey import survey
 from tests.conftest import new_broker_url, skip_or_fail
 from tests.support.monitoring import browser as browser_support
 from tests.support.monitoring.browser import Browser
+from tests.support.monitoring.dashboard import forget_token
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, Scene
 from tests.support.tiers import quick_only
@@ -147,7 +148,7 @@ def test_dashboard_shows_keys_only_with_token(tmp_path: Path, request: pytest.Fi
         browser.evaluate("document.getElementById('question-yes').click()")
         browser.wait_for(f"!{table}.includes('product=42') && {table}.includes('acme')")
         assert store.count_parked() == 105
-        browser.evaluate("document.getElementById('token-button').click()")
+        forget_token(browser)
         browser.wait_for(f"!{table}.includes('acme')")
 
 
