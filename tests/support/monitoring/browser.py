@@ -32,6 +32,10 @@ def missing() -> str | None:
     return None if any(map(shutil.which, PROGRAMS)) else f"none of {', '.join(PROGRAMS)} is installed"
 
 
+class NavigatedError(AssertionError):
+    """The page was replaced during a call."""
+
+
 class Browser:
     """One tab. ``errors`` collects console errors, including Content Security Policy violations."""
 
@@ -89,7 +93,10 @@ class Browser:
         found: list[Any] = []
 
         def is_true() -> bool:
-            found.append(self.evaluate(expression))
+            try:
+                found.append(self.evaluate(expression))
+            except NavigatedError:  # ask the next page
+                return False
             return bool(found[-1])
 
         wait_until(is_true, timeout, expression, lambda: self.evaluate("document.body.innerText"))
@@ -129,6 +136,8 @@ class Browser:
         deadline = time.monotonic() + ANSWER_TIMEOUT
         while (message := self._read(deadline)).get("id") != self._calls:
             self._note(message)
+        if "target navigated" in message.get("error", {}).get("message", ""):
+            raise NavigatedError(method)
         assert "error" not in message, (method, message["error"])
         return dict(message["result"])
 

@@ -20,8 +20,8 @@ def reload(browser: Browser, token: str) -> None:
 
 
 def forget_token(browser: Browser) -> None:
-    browser.evaluate("window.isOld = true")
-    click(browser, "Forget token")
+    browser.wait_for(f"{text_of('token-button')} === 'Forget token'")
+    browser.evaluate("window.isOld = true; setTimeout(() => document.getElementById('token-button').click())")
     browser.wait_for("!window.isOld && document.getElementById('token-button')?.hidden === false")
 
 
