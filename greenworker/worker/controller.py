@@ -16,6 +16,7 @@ from importlib.machinery import FileFinder
 from typing import Any, Generic, Protocol, TypeVar
 
 from greenworker.app.app import App
+from greenworker.app.masking import MaskedCall
 from greenworker.base.clock import Clock, SystemClock, Timer
 from greenworker.base.node_names import node_name
 from greenworker.base.resources import resident_bytes
@@ -36,6 +37,7 @@ from greenworker.middleware.metrics import TaskMetrics
 from greenworker.middleware.start_context import StartContext
 from greenworker.pool.base import CAPABILITIES, Pool
 from greenworker.pool.size import PoolSize
+from greenworker.protocol.display import bounded_text
 from greenworker.scheduling.gates.database import DatabaseGate
 from greenworker.service.early_signals import SHUTDOWN_SIGNALS, term_means_quit
 from greenworker.service.handover import Handover
@@ -67,6 +69,8 @@ from greenworker.worker.process.signals import (
 from greenworker.worker.shutdown import Shutdown
 
 logger = logging.getLogger(__name__)
+
+MAX_ARGUMENT_CHARS = 500  # characters of a task's arguments to show
 
 T = TypeVar("T")
 
@@ -300,6 +304,11 @@ class WorkController:
             self.restart_wanted = True
             self.limit_shutdown()
             self._shut_down(ShutdownMode.WARM)
+
+    def arguments_of(self, request: Request) -> str:
+        """Return a task's arguments as a short text, without their secrets."""
+        texts = MaskedCall(request.task.app, request.message).texts(MAX_ARGUMENT_CHARS)
+        return bounded_text(" ".join(texts), MAX_ARGUMENT_CHARS)
 
     def request_reload(self) -> None:
         """Like ``restart``, but only if the current code and settings pass the preflight check. Does not wait."""

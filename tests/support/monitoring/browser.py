@@ -32,6 +32,10 @@ def missing() -> str | None:
     return None if any(map(shutil.which, PROGRAMS)) else f"none of {', '.join(PROGRAMS)} is installed"
 
 
+class NavigatedError(AssertionError):
+    """The page was replaced during a call."""
+
+
 class Browser:
     """One tab. ``errors`` collects console errors, including Content Security Policy violations."""
 
@@ -89,7 +93,10 @@ class Browser:
         found: list[Any] = []
 
         def is_true() -> bool:
-            found.append(self.evaluate(expression))
+            try:
+                found.append(self.evaluate(expression))
+            except NavigatedError:  # ask the next page
+                return False
             return bool(found[-1])
 
         wait_until(is_true, timeout, expression, lambda: self.evaluate("document.body.innerText"))
@@ -101,6 +108,12 @@ class Browser:
         text = {"text": "\r"} if key == "Enter" else {}
         for kind in "keyDown", "keyUp":
             self.call("Input.dispatchKeyEvent", type=kind, key=key, code=key, windowsVirtualKeyCode=code, **text)
+
+    def click_at(self, x: float, y: float, count: int = 1) -> None:
+        """Move the mouse there and click. ``count`` is 2 for the second click of a double click."""
+        self.call("Input.dispatchMouseEvent", type="mouseMoved", x=x, y=y)
+        for kind in "mousePressed", "mouseReleased":
+            self.call("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=count)
 
     def resize(self, width: int, height: int) -> None:
         """Set the window size, in pixels."""
@@ -123,6 +136,8 @@ class Browser:
         deadline = time.monotonic() + ANSWER_TIMEOUT
         while (message := self._read(deadline)).get("id") != self._calls:
             self._note(message)
+        if "target navigated" in message.get("error", {}).get("message", ""):
+            raise NavigatedError(method)
         assert "error" not in message, (method, message["error"])
         return dict(message["result"])
 
