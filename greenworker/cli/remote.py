@@ -133,13 +133,20 @@ def run(namespace: argparse.Namespace, group: Group) -> int:
             names = one_line(", ".join(full))
             warn(group, f"{names} returned only the latest {MAX_HISTORY}, which is the most a node returns")
     code = exit_code(group, name, replies, namespace.destination, timeout, broker=mask(app.settings.broker.url))
-    if not (replies or namespace.destination) and revoked_by(name, arguments) is not None:
+    if not namespace.destination:
+        _say_what_is_stored(group, name, arguments, has_replies=bool(replies), has_failed=code != EXIT_OK)
+    return code
+
+
+def _say_what_is_stored(
+    group: Group, name: str, arguments: Mapping[str, Any], *, has_replies: bool, has_failed: bool
+) -> None:
+    if not has_replies and revoked_by(name, arguments) is not None:
         warn(
             group, "the revocation is stored on the broker anyway: greenworker nodes that start later skip these tasks"
         )
-    elif code != EXIT_OK and not namespace.destination and to_persisted(name, arguments) is not None:
+    elif has_failed and to_persisted(name, arguments) is not None:
         warn(group, f"{name} is stored on the broker anyway, and stays in force until you undo it")
-    return code
 
 
 def _send(

@@ -207,7 +207,6 @@ def _run_node(
                 return EXIT_OK
             for variable in TEMPLATE_VARIABLES:
                 invocation.environ.pop(variable, None)
-            invocation.environ.pop(CRASHED_VARIABLE, None)  # a restart in this process is a deploy
             project = _begin_worker(project, node_name, templates, had_wrong_pool=namespace.had_wrong_pool)
             return _run(namespace, node_name, invocation, identity, handover, project=project)
     except NameTakenError as exc:
@@ -351,6 +350,7 @@ def _run(
     if namespace.purge and STARTED_VARIABLE not in invocation.environ:
         _purge(settings, controller.queues.values())
     invocation.environ[STARTED_VARIABLE] = "yes"
+    invocation.environ.pop(CRASHED_VARIABLE, None)  # from here on, a restart in this process is a deploy
     for text in (
         *(f"{flag} has no effect here: {reason}" for flag, reason in ignored_flags(namespace).items()),
         *start_notes(app, app.settings),

@@ -75,7 +75,6 @@ class HistoryWriter(Middleware):
         self._hostname = hostname
         self._process = os.urandom(4).hex()
         self._started_at: float | None = None
-        # A supervisor that counts no generations may be an older one, which reloads without a standby.
         is_recycled = bool(handover.generation and handover.name) and not handover.is_standby
         self._is_replacement = is_recycled or handover.follows_crash
         self._periods = [Period(length, costs) for length in SPANS]
