@@ -248,12 +248,17 @@ def connect(settings: Settings, **overrides: Any) -> Any:
     return make_driver(settings.broker.url, options).connect(time.monotonic() + options.connect_timeout)
 
 
+def store_driver(settings: Settings, url: str, **overrides: Any) -> Driver:
+    """Return the driver for the ``url`` of ``[cluster] store_url``. ``overrides`` are ConnectionOptions fields."""
+    options = replace(connection_options(settings), section="cluster", global_keyprefix="", **overrides)
+    return make_driver((url,), options)
+
+
 def servers(settings: Settings) -> Iterator[Driver]:
     """Yield the drivers that all workers can reach: the broker, and the other stores that are servers."""
     yield driver_for(settings)
     if settings.cluster.store_url:
-        options = replace(connection_options(settings), section="cluster", global_keyprefix="")
-        yield make_driver((settings.cluster.store_url,), options)
+        yield store_driver(settings, settings.cluster.store_url)
     results = settings.results.url
     if results and not driver_class_for(results).is_file:
         yield make_driver((results,), _results_connection_options(settings))

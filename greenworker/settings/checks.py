@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 
 from greenworker.base.records import record
@@ -68,7 +68,7 @@ def _violations(settings: Settings) -> Iterator[Violation]:
         yield from _pattern(table.LIMIT, pattern)
         yield from _limits(f"{table.LIMIT.name} {pattern}", limits)
     for pattern, limits_of_host in settings.hosts.items():
-        yield from _host(f"{table.HOST.name} {pattern}", pattern, limits_of_host)
+        yield from _host(f"{table.HOST.name} {pattern}", pattern, limits_of_host, settings.hosts)
     for pattern in settings.tasks:
         yield from _pattern(table.TASK_PATTERN, pattern)
     for name, periodic in settings.periodic.items():
@@ -207,15 +207,20 @@ def _limits(section: str, limits: LimitSettings) -> Iterator[Violation]:
             yield Violation(tuple((section, name) for name in (key, *others)), text)
 
 
-def _host(section: str, pattern: str, limits: HostSettings) -> Iterator[Violation]:
+def _host(section: str, pattern: str, limits: HostSettings, patterns: Iterable[str]) -> Iterator[Violation]:
     names = tuple((section, key) for key in table.HOST.keys)
     name, port = split_host(pattern)
     if name.startswith(".") or not _HOST_PATTERN.fullmatch(name) or not 0 < int(port or 1) < 65_536:
         expected = "one host name or pattern, perhaps with a port, such as api.example.org or *.example.org:8443"
-        yield Violation(names, f"[{section}] expected {expected}; leave out any scheme and path")
+        advice = "leave out any scheme and path, and put an IPv6 address in brackets"
+        yield Violation(names, f"[{section}] expected {expected}; {advice}")
     for scope, key in ("running_scope", "max_running"), ("rate_scope", "rate_limit"):
         if getattr(limits, scope) == "cluster" and getattr(limits, key) is None:
             yield Violation(names, f"[{section}] {scope} has no effect by itself; expected {key} in this section too")
+    if limits.burst > 1 and limits.rate_limit is None:
+        yield Violation(names, f"[{section}] burst has no effect by itself; expected rate_limit in this section too")
+    if (first := next(each for each in patterns if each.lower() == pattern.lower())) != pattern:
+        yield Violation(names, f"[{section}] has the same hosts as [{table.HOST.name} {first}]; merge the two sections")
 
 
 def _periodic(name: str, periodic: PeriodicSettings) -> Iterator[Violation]:

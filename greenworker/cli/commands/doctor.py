@@ -14,7 +14,7 @@ from pathlib import Path
 from greenworker.app.app import App
 from greenworker.app.remote.survey import Survey, ask_some, find_other_queues, impatient_driver, reply_timeout
 from greenworker.app.remote.vitals import collect_vitals
-from greenworker.app.services import connection_options
+from greenworker.app.services import connection_options, store_driver
 from greenworker.beat.report import schedule_report
 from greenworker.broker.connection import LoginRefusedError
 from greenworker.broker.drivers import make_driver
@@ -118,6 +118,7 @@ def _examine(app: App, namespace: argparse.Namespace) -> tuple[Deployment, list[
         found = replace(found, backend=backend, backend_url=mask_url(str(app.settings.results.url)))
     else:
         findings.append(backend)
+    findings += _ask_store(app, namespace.timeout)
     findings += check_deployment(found)
     if found.broker is not None:
         findings += all_clears(found, findings)
@@ -179,6 +180,16 @@ def _ask_backend(app: App, timeout: float) -> ServerHealth | Finding:
         fix = "start it, or correct [results] url (result_backend in a Celery project)"
         return Finding(PROBLEM, "backend", f"{url} cannot be read: {exc}", fix)
     return health or Finding(OK, "backend", f"{url} answers")
+
+
+def _ask_store(app: App, timeout: float) -> Iterator[Finding]:
+    """Report a ``store_url`` that does not answer. Whatever needs a shared limit waits meanwhile."""
+    if url := app.settings.cluster.store_url:
+        try:
+            store_driver(app.settings, url, connect_timeout=reply_timeout(timeout)).health()
+        except BrokerError as exc:
+            text = f"{mask_url(url)} cannot be read, so tasks and calls that have a shared limit may wait: {exc}"
+            yield Finding(PROBLEM, "store", text, "start it, or correct [cluster] store_url")
 
 
 def _probe_backend(app: App) -> ServerHealth | None:

@@ -200,8 +200,8 @@ class Arbiter:
         if not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "A call to %s exceeds max_running of its section [host], because all running calls belong to tasks "
-                "that wait for another call before they read on. Read or close each response first, or raise the limit",
+                "A call to %s exceeds max_running of its section [host], because all running calls have responses "
+                "that their tasks may read only after another call. Read or close each one first, or raise the limit",
                 host,
             )
 

@@ -10,6 +10,7 @@ Rules:
 from __future__ import annotations
 
 import itertools
+import logging
 import os
 import sys
 import threading
@@ -23,7 +24,9 @@ from typing import Any
 
 from greenworker.base.current import CurrentRun, current_run
 from greenworker.limits.calls.rules import HostRules
-from greenworker.limits.calls.unread import OpenResponses, Reading
+from greenworker.limits.calls.unread import ABANDONED_AFTER, OpenResponses, Reading
+
+logger = logging.getLogger(__name__)
 
 # The messages to the arbiter. Each is a tuple of its kind, the number of the call, and what the comment lists.
 ASK = 0  # the host, the id of the run, the numbers of the enclosing calls, and the two flags of a line's Call
@@ -33,7 +36,8 @@ Send = Callable[[tuple[Any, ...]], object]
 
 MAX_ENCLOSING = 8
 OWN_MODULES = ("kombu.", "celery.backends.")  # they reach brokers and result backends, such as SQS and S3
-STARTED_BY = "greenworker_run"  # an attribute of a native thread
+STARTED_BY = "greenworker_run"  # an attribute of a native thread, like the next
+STARTED_WITHIN = "greenworker_enclosing_calls"
 
 # The calls that this thread or coroutine has begun, or that were open when it was started
 _ENCLOSING: ContextVar[tuple[int, ...]] = ContextVar("greenworker_enclosing_calls", default=())
@@ -76,6 +80,7 @@ class CallGate:
         self._answered: set[int] = set()
         self._responses = OpenResponses()
         self._follows_threads = False
+        self._has_warned = False
 
     def is_limited(self, host: str) -> bool:
         """Return whether the caller has to wait for its turn at ``host``, which is ``name:port``."""
@@ -120,10 +125,16 @@ class CallGate:
         run_id = 0 if run is None or run.ended else id(run)
         self._runs[number] = run_id
         self._numbers.setdefault(run_id, set()).add(number)
-        enclosing = tuple(filter(self.is_open, _ENCLOSING.get()))[-MAX_ENCLOSING:]
+        enclosing = self._enclosing()
         _ENCLOSING.set((*enclosing, number))
         may_serve_any_run = not run_id or current_run() is None
         return ASK, number, host, run_id, enclosing, counts_as_running, may_serve_any_run
+
+    def _enclosing(self) -> tuple[int, ...]:
+        numbers = _ENCLOSING.get()
+        if not numbers and self._follows_threads:
+            numbers = getattr(threading.current_thread(), STARTED_WITHIN, ())
+        return tuple(filter(self.is_open, numbers))[-MAX_ENCLOSING:]
 
     def _ask(self, message: tuple[Any, ...], wake: Callable[[], object]) -> None:
         self._wakers[message[1]] = wake
@@ -149,11 +160,21 @@ class CallGate:
 
     def report_unread(self) -> None:
         """Call this regularly, from one thread."""
-        for number in self._responses.take_unread(time.monotonic()):
+        now = time.monotonic()
+        for number in self._responses.take_unread(now):
             if self._runs.get(number):
                 self._send((UNREAD, number))
             else:
                 self.end(number)
+        for number in self._responses.abandoned(now):
+            self.end(number)
+            if self._wakers and not self._has_warned:
+                self._has_warned = True
+                logger.warning(
+                    "A response has been open for %g s without a read, so it stops counting for max_running of its "
+                    "section [host]. If its task waits for a lock or a connection meanwhile, read or close it first",
+                    ABANDONED_AFTER,
+                )
 
     def end(self, number: int) -> None:
         """See Turn."""
@@ -193,6 +214,7 @@ class CallGate:
 
         def start_for_run(thread: threading.Thread) -> None:
             setattr(thread, STARTED_BY, self._run())
+            setattr(thread, STARTED_WITHIN, self._enclosing())
             start(thread)
 
         threading.Thread.start = start_for_run  # type: ignore[method-assign, assignment]

@@ -1,7 +1,8 @@
 """Finds the open responses that their task is not reading, perhaps because it waits for another call.
 
 A task may open all its streams before it reads the first, hand a response to another thread, or give one up halfway
-with an exception that keeps it open.
+with an exception that keeps it open. It may also wait for a lock or a pooled connection whose holder waits for a call,
+which nothing here can see. So a response that stays unread for ABANDONED_AFTER stops counting.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ POLL_INTERVAL = 0.5
 UNREAD_AFTER = 2.0  # if the task has not begun to read
 PAUSED_AFTER = 5.0  # between two reads
 STALLED_AFTER = 60.0  # in one read. Its server may be thinking, but the waiting call may also block its event loop.
+ABANDONED_AFTER = 30.0  # without any read
 
 
 class Reading:
@@ -39,6 +41,7 @@ class _Response:
     reading: Reading
     state: tuple[int, bool]
     changed_at: float
+    is_reported: bool = False
 
     @property
     def timeout(self) -> float:
@@ -47,7 +50,7 @@ class _Response:
 
 
 class OpenResponses:
-    """Only one thread may call ``take_unread``. Any thread may call the rest, and so may a finalizer."""
+    """Only one thread may call the last two methods. Any thread may call the rest, and so may a finalizer."""
 
     def __init__(self) -> None:
         self._responses: dict[int, _Response] = {}  # by the number of the call
@@ -64,13 +67,18 @@ class OpenResponses:
         return response is not None and response.reading.is_in_read
 
     def take_unread(self, now: float) -> list[int]:
-        """Return the calls whose responses have turned out to be unread, and forget them."""
+        """Return the calls whose responses have turned out to be unread. Each is returned once."""
         unread = []
         for number, response in self._responses.copy().items():
             state = response.reading.state()
             if state != response.state:
                 response.state, response.changed_at = state, now
-            elif now > response.changed_at + response.timeout:
+            elif now > response.changed_at + response.timeout and not response.is_reported:
+                response.is_reported = True
                 unread.append(number)
-                self.discard(number)
         return unread
+
+    def abandoned(self, now: float) -> list[int]:
+        """Return the calls whose responses nobody has read for a long time, as of the last ``take_unread``."""
+        old = (pair for pair in self._responses.copy().items() if now > pair[1].changed_at + ABANDONED_AFTER)
+        return [number for number, response in old if not response.state[1]]

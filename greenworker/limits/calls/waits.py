@@ -19,11 +19,13 @@ class _Waits:
     waiting: int = 0
     calls: int = 0
     seconds: float = 0.0
-    ended_at: float = 0.0  # monotonic
+    ended_at: float = 0.0  # monotonic, like the next
+    moved_at: float = 0.0  # when the line last began, or lost a call
 
     def describe(self) -> dict[str, Any]:
-        """``wait_seconds`` is the wait of a recent call."""
-        return {"waiting": self.waiting, "wait_seconds": self.seconds, "reason": f"[host {self.pattern}]"}
+        """``wait_seconds`` is the wait of a recent call, or for how long the line has stood still."""
+        seconds = max(self.seconds, time.monotonic() - self.moved_at) if self.waiting else self.seconds
+        return {"waiting": self.waiting, "wait_seconds": seconds, "reason": f"[host {self.pattern}]"}
 
 
 class HostWaits:
@@ -34,6 +36,8 @@ class HostWaits:
 
     def on_arrival(self, host: str, pattern: str) -> None:
         waits = self._hosts[host] = self._hosts.pop(host, _Waits(pattern))
+        if not waits.waiting:
+            waits.moved_at = time.monotonic()
         waits.waiting += 1
         if len(self._hosts) > MAX_HOSTS:
             self._hosts.pop(next((name for name, each in self._hosts.items() if not each.waiting), ""), None)
@@ -43,7 +47,7 @@ class HostWaits:
         waits.waiting -= 1
         waits.calls += 1
         waits.seconds += max(NEW_WEIGHT, 1 / waits.calls) * (seconds - waits.seconds)
-        waits.ended_at = time.monotonic()
+        waits.ended_at = waits.moved_at = time.monotonic()
 
     def report(self) -> dict[str, dict[str, Any]]:
         """Describe the hosts with the worst waits."""

@@ -52,6 +52,7 @@ def site(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
             f"host {paced.host}": {"rate_limit": "20/s"},
             f"host {mail.host}": {"max_running": 2, "rate_limit": "20/s"},
             "task tests.*": {"soft_time_limit": "25s"},
+            "task tests.long_*": {"soft_time_limit": "55s"},
             "task tests.brief_*": {"soft_time_limit": "1s"},
         }
         with worker(scene, "-P", request.param, "-c", "12", "--children", "4", **sections):
@@ -124,6 +125,15 @@ def test_so_does_one_whose_thread_was_started_by_a_run_that_is_still_going(site:
     url = f"{site.two.url}/{tag}/stream/0.1"
     assert outcomes(site.scene, site.scene.send("green", "copy", url, url, "executor", count=2)) == [["ok", "ok"]] * 2
     assert not site.scene.client.AsyncResult(starter).ready()
+
+
+@FULL
+def test_streaming_runs_that_wait_for_the_lock_of_a_waiting_call_go_on_in_the_end(site: Site, tag: str) -> None:
+    url = f"{site.two.url}/{tag}/stream/0.1"
+    ids = site.scene.send("long_green", "refresh_while_streaming", url, count=2)
+    wait_until(lambda: len(site.two.counts.starts[tag]) >= 2)
+    ids += site.scene.send("long_green", "call_under_lock", url)
+    assert outcomes(site.scene, ids) == [["ok", "ok"], ["ok", "ok"], "ok"]
 
 
 @FULL

@@ -19,6 +19,7 @@ from celery import Celery
 
 app = Celery("project", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 EXECUTOR = ThreadPoolExecutor(2)
+LOCK = threading.Lock()
 KEPT = []
 
 
@@ -26,7 +27,7 @@ def call(name, *args):
     return globals()[name](*args)
 
 
-for prefix in "tests.", "tests.brief_":
+for prefix in "tests.", "tests.brief_", "tests.long_":
     app.task(name=f"{prefix}green", isolation="green")(call)
     app.task(name=f"{prefix}child", isolation="process")(call)
 
@@ -81,6 +82,18 @@ def copy(source, target, how="itself"):
         else:
             answers = [EXECUTOR.submit(get, "requests", target).result()]
         return [response.text, *answers]
+
+
+def refresh_while_streaming(url):
+    """Need the lock before reading on. Another run takes it meanwhile, and waits for its turn."""
+    with requests.get(url, stream=True, timeout=20) as response:
+        time.sleep(1.0)
+        return [call_under_lock(url), response.text]
+
+
+def call_under_lock(url):
+    with LOCK:
+        return get("requests", url)
 
 
 def open_all_first(client, url, count):

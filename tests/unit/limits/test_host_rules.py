@@ -54,6 +54,7 @@ def test_the_most_specific_pattern_applies(tmp_path, host, expected) -> None:
         ("[host a.example, b.example]\nmax_running = 3", "expected one host name"),
         ("[host a.example:99999]\nmax_running = 3", "perhaps with a port"),
         ("[host a.example]\nrunning_scope = cluster", "running_scope has no effect by itself"),
+        ("[host a.example]\nburst = 5", "burst has no effect by itself"),
         ("[host .a.example]\nmax_running = 1", "expected one host name or pattern"),
         ("[host a.example]\nmax_running = 2 per argument url", "bad value"),
     ],
@@ -61,3 +62,8 @@ def test_the_most_specific_pattern_applies(tmp_path, host, expected) -> None:
 def test_mistakes_name_their_line(tmp_path, text, problem) -> None:
     with pytest.raises(SettingsError, match=rf"shop.ini:2: .*{problem}"):
         load(tmp_path, text)
+
+
+def test_sections_that_differ_only_in_case_are_refused(tmp_path) -> None:
+    with pytest.raises(SettingsError, match=r"\[host A.example\] has the same hosts as \[host a.example\]"):
+        load(tmp_path, "[host a.example]\nmax_running = 1\n[host A.example]\nmax_running = 2")

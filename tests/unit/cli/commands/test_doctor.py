@@ -15,6 +15,7 @@ from greenworker.diagnosis.queues import check_consumers
 from greenworker.diagnosis.tasks import summarize_tasks
 from greenworker.errors import BrokerError
 from tests.support.diagnosis import summary, with_facts
+from tests.support.servers.rabbitmq import free_port
 
 
 def unknown_findings(capsys):
@@ -84,3 +85,10 @@ def test_examinations_and_imports_do_not_lower_the_gain(in_child, in_total):
     costs = {"runs": 100, "seconds": 40.0} | ({"cpu": in_total} if in_total else {})
     task = {"isolation": "green", "runs": 100, "longest_block": 0.0, "runtime": 0.4, "typical_run": [in_child, 0.3]}
     assert summary(task, costs).per_core == 31
+
+
+def test_a_store_that_is_down_is_a_problem(embedded, capsys, monkeypatch):
+    monkeypatch.setenv("GREENWORKER_CLUSTER_STORE_URL", f"redis://127.0.0.1:{free_port()}/0")
+    run(["doctor", "--json", "--timeout", "0.1s"])
+    [finding] = [each for each in json.loads(capsys.readouterr().out)["findings"] if each["check"] == "store"]
+    assert (finding["level"], finding["fix"]) == ("problem", "start it, or correct [cluster] store_url")
