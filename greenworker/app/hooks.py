@@ -1,6 +1,6 @@
 """Task hooks: the methods of a task class that are called before and after each run, and their order.
 
-A worker calls them in the task's slot and context (middleware/hooks.py); an eager run calls them in the caller's. Each
+A worker calls them in the task's slot and context (execution/middleware/hooks.py); an eager run calls them in the caller's. Each
 class lists the hooks that it overrides in ``hooks``, so tasks without hooks cost nothing.
 """
 

@@ -1,4 +1,4 @@
-"""The public interface of a project's middleware. ``middleware/project`` calls it from the worker's own."""
+"""The public interface of a project's middleware. ``execution/middleware/project`` calls it from the worker's own."""
 
 from __future__ import annotations
 

@@ -69,7 +69,7 @@ class StartRecord:
 
     * ``deaths``: how many earlier processes died while the task was running. It is one less if the death of ``process``
       should not count because another task caused it.
-    * ``alone``: whether the task was the only suspect in the process (see scheduling/gates/quarantine).
+    * ``alone``: whether the task was the only suspect in the process (see execution/scheduling/gates/quarantine).
     """
 
     deaths: int

@@ -251,7 +251,7 @@ ROWS = (
         reason=WAITS_IN_C,
         upstream=("https://github.com/grpc/grpc/pull/14561",),
         loss=BLOCKS,
-        code="integrations/grpc.py isolation/advice/obstacles.py",
+        code="integrations/grpc.py execution/isolation/advice/obstacles.py",
         tested=Versions("grpcio", "1.62", "1.86"),
         patches={"grpc._cython.cygrpc": "AioChannel AioServer"},
         private_names={
@@ -292,7 +292,7 @@ ROWS = (
         reason="It needs `select.epoll`, which patching removes.",
         upstream=("https://github.com/python-trio/trio/pull/2928",),
         loss="trio fails with an obscure error: give its tasks isolation = process",
-        code="integrations/trio.py isolation/advice/obstacles.py",
+        code="integrations/trio.py execution/isolation/advice/obstacles.py",
         tested=Versions("trio", "0.27", "0.35"),
         patches={"trio._core._io_epoll": "select"},
         optional_names={"trio._core": "_entry_queue _io_epoll"},

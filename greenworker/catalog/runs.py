@@ -44,7 +44,7 @@ ROWS = (
         change="Forks, terminals and changes of the environment or the directory are noticed.",
         reason="They affect all tasks in a process.",
         loss="The doctor would propose such tasks for green threads",
-        code="green/fork_watch.py execution/shared_state.py sharing/environment.py",
+        code="green/fork_watch.py execution/isolation/advice/conflicts.py execution/shared_state/environment.py",
         patches={"multiprocessing.process:BaseProcess": "start", "os": "chdir openpty putenv"},
     ),
     Row(
@@ -79,7 +79,7 @@ ROWS = (
         change="A run's log handlers and redirected streams get only its own output.",
         reason="They apply to the whole process.",
         loss="A job's log has the lines of other tasks",
-        code="isolation/repairs/run_output.py",
+        code="execution/isolation/repairs/run_output.py",
         patches={
             "contextlib:redirect_stderr": "__enter__ __exit__ __init__",
             "contextlib:redirect_stdout": "__enter__ __exit__ __init__",
@@ -105,7 +105,7 @@ ROWS = (
         change="Tasks get the values that were set in a `Local` at startup.",
         reason="It has no public way to list them.",
         loss="Green tasks miss values such as the active language: set isolation = process",
-        code="middleware/start_context.py",
+        code="execution/middleware/start_context.py",
         tested=ASGIREF,
         # Its classes change between releases, so look at a Local that asgiref has created itself.
         optional_names={

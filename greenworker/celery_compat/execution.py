@@ -41,7 +41,8 @@ from greenworker.execution.chords import Chords
 from greenworker.execution.executor import RETURNED_NONE, TaskExecutor, stopped
 from greenworker.execution.interruption import TimedCalls
 from greenworker.execution.links import Link, LinkBuilder, abandoned_by, later_tasks
-from greenworker.execution.middleware import HookLists
+from greenworker.execution.middleware.base import HookLists
+from greenworker.execution.middleware.reporting import TaskLog
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
@@ -55,7 +56,6 @@ from greenworker.execution.outcome import (
 )
 from greenworker.execution.request import Request
 from greenworker.execution.settlement import RESULT_LOST, UNSENDABLE, Operation, Settler, log_unsent_links
-from greenworker.middleware.reporting import TaskLog
 from greenworker.pool.base import Run
 from greenworker.protocol.dead_letters import UNKNOWN
 from greenworker.protocol.message import TaskMessage, embed

@@ -29,11 +29,11 @@ from greenworker.celery_compat.results.batched import document_writer
 from greenworker.celery_compat.results.store import share_backend
 from greenworker.celery_compat.versions import reason_for_fallback
 from greenworker.errors import WorkerLostError
+from greenworker.execution.isolation.children.channel import Packed
+from greenworker.execution.isolation.children.handoff import Handoff, handoff_failure
 from greenworker.execution.links import Link
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Succeeded
 from greenworker.execution.request import Request
-from greenworker.isolation.children.channel import Packed
-from greenworker.isolation.children.handoff import Handoff, handoff_failure
 from greenworker.protocol.display import RemoteValue, bounded_repr
 
 IN_MESSAGE = frozenset({"args", "kwargs", "callbacks", "errbacks", "chain", "chord"})  # the child decodes these itself

@@ -13,7 +13,7 @@ from typing import Any
 from celery import signals
 
 from greenworker.app.app import App
-from greenworker.isolation.modes import Modes
+from greenworker.execution.isolation.modes import Modes
 from greenworker.settings.baseline import PREFORK
 from greenworker.settings.model import Settings
 

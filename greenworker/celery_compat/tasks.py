@@ -27,9 +27,9 @@ from greenworker.consumer.strategy import DefaultStrategy
 from greenworker.errors import AppError, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws, roll_back_stopped
+from greenworker.execution.middleware.hooks import before_start_timed_out
 from greenworker.green.rollback import DeadlockError
 from greenworker.limits.notation import parse_rate
-from greenworker.middleware.hooks import before_start_timed_out
 from greenworker.settings.named import ISOLATIONS
 from greenworker.worker.timer import UserCall
 

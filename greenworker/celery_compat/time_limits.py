@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from greenworker.app.app import App
 from greenworker.app.limits import BUILTIN_PREFIX
 from greenworker.app.task_sections import TIME_LIMITS, fixed_time_limits
-from greenworker.isolation.modes import Modes
+from greenworker.execution.isolation.modes import Modes
 from greenworker.settings.baseline import PATCHED_POOLS
 
 IGNORED_BY_POOL = {"gevent": ("soft_time_limit",), **dict.fromkeys(("eventlet", "threads", "solo"), TIME_LIMITS)}

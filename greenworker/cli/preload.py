@@ -12,11 +12,11 @@ from importlib import import_module
 from typing import Any
 
 from greenworker.app.app import App
+from greenworker.execution.middleware.start_context import StartContext
 from greenworker.green.backends import get_backend
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.forking import close_idle_connections
 from greenworker.integrations.registry import registry
-from greenworker.middleware.start_context import StartContext
 from greenworker.service.ipc import IMPORT_TEMPLATE_VARIABLE, WORKER_TEMPLATE_VARIABLE
 from greenworker.service.template_link import ParentDuties
 from greenworker.settings import Settings
@@ -29,9 +29,9 @@ logger = logging.getLogger(__name__)
 
 # Imported on demand elsewhere, because a single process may do without them
 LAZY_MODULES = (
-    "greenworker.isolation.advice.self_check",
-    "greenworker.isolation.advice.state_watch",
-    "greenworker.scheduling.gates.child",
+    "greenworker.execution.isolation.advice.self_check",
+    "greenworker.execution.isolation.advice.state_watch",
+    "greenworker.execution.scheduling.gates.child",
     "greenworker.worker.child",
 )
 LAZY_CELERY_MODULES = ("celery.app.events", "greenworker.celery_compat.config.report")

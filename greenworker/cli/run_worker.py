@@ -49,14 +49,14 @@ from greenworker.cli.project import (
 from greenworker.cli.version_check import check_private_names
 from greenworker.consumer.control import NameTakenError
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, GreenworkerError, SettingsError, StateFolderError
+from greenworker.execution.isolation.modes import Modes
+from greenworker.execution.isolation.saved_bars import check_saved_bars
 from greenworker.green.backends import get_backend, is_patched
 from greenworker.green.other_patches import refuse_other_patches
 from greenworker.green.patching import PatchFinding, blocking_drivers, check, prepared_pool
 from greenworker.green.unpatching import is_patched_by_project
 from greenworker.integrations.registry import registry
 from greenworker.integrations.socketio import socketio_warnings
-from greenworker.isolation.modes import Modes
-from greenworker.isolation.saved_bars import check_saved_bars
 from greenworker.service.handover import CRASHED_VARIABLE, HANDOVER_VARIABLE, Handover
 from greenworker.service.ipc import FAMILY_VARIABLE, TEMPLATE_VARIABLES, WorkerIdentity
 from greenworker.service.log_routes import spare_handled, stop_sparing_handled

@@ -6,7 +6,7 @@ The count covers:
 * as many more as have finished in the last HORIZON seconds, but at least a sixteenth of the slots, or MIN_AHEAD. On
   RabbitMQ that is only MIN_KEPT, because a worker that slow tasks have filled cannot return the rest. Only
   RabbitMQ deals out a burst in turns, so elsewhere a worker begins with MIN_PULLED, and takes more as tasks start;
-* the tasks that the scheduler holds, so that other queues are not held up: see ``scheduling/look_ahead``.
+* the tasks that the scheduler holds, so that other queues are not held up: see ``execution/scheduling/look_ahead``.
 
 So while tasks start as they arrive, the count keeps growing up to its bound, and tasks that wait for queued ones get
 them. It grows at once, with a margin, and shrinks rarely, because a change takes round trips on RabbitMQ.
@@ -32,8 +32,8 @@ from greenworker.consumer.parts import WorkerParts
 from greenworker.consumer.queues import ConsumedQueues, Prefetch
 from greenworker.consumer.strategy import Intake
 from greenworker.execution.request import Stage
-from greenworker.scheduling.look_ahead import MIN_IN_ORDER, MIN_KEPT, ORDER_HORIZON, LookAhead, Returning
-from greenworker.scheduling.waits import RATE
+from greenworker.execution.scheduling.look_ahead import MIN_IN_ORDER, MIN_KEPT, ORDER_HORIZON, LookAhead, Returning
+from greenworker.execution.scheduling.waits import RATE
 from greenworker.settings.baseline import baseline_of
 
 HORIZON = 2.0  # seconds of work

@@ -17,19 +17,19 @@ from greenworker.consumer.queues import QueueChanges
 from greenworker.consumer.strategy import TaskServices
 from greenworker.control.node import Worker
 from greenworker.execution.limit_overrides import TaskLimits
+from greenworker.execution.middleware.costs import TaskCosts
+from greenworker.execution.middleware.history import TaskHistory
+from greenworker.execution.middleware.task_keys import KeyCounts
 from greenworker.execution.revocations import Revocations
+from greenworker.execution.scheduling.gates.task_controls import TaskControls
 from greenworker.execution.state_table import StateTable
+from greenworker.execution.watchdog.loop_monitor import LoopWatch
 from greenworker.green.base import LoopWaiter
-from greenworker.middleware.costs import TaskCosts
-from greenworker.middleware.history import TaskHistory
-from greenworker.middleware.task_keys import KeyCounts
 from greenworker.pool.base import Pool
 from greenworker.pool.size import PoolSize
 from greenworker.results.store import PendingResults
-from greenworker.scheduling.gates.task_controls import TaskControls
 from greenworker.service.handover import Handover
 from greenworker.settings import Settings
-from greenworker.watchdog.loop_monitor import LoopWatch
 
 
 @record

@@ -1,6 +1,6 @@
 """Answers pings and sends heartbeat events from a native thread while a task blocks the event loop.
 
-The thread has its own connection, so the listener still gets every command. The rules of watchdog/blocking.py apply.
+The thread has its own connection, so the listener still gets every command. The rules of execution/watchdog/blocking.py apply.
 """
 
 import logging
@@ -10,10 +10,10 @@ from contextlib import ExitStack
 from typing import Any
 
 from greenworker.consumer.consumer import Consumer
+from greenworker.execution.watchdog.blocking import LONG_BLOCK
 from greenworker.green.base import Backend
 from greenworker.green.stacks import log_without_locks
 from greenworker.protocol.events import EXCHANGE, encode_event, encode_events
-from greenworker.watchdog.blocking import LONG_BLOCK
 
 logger = logging.getLogger(__name__)
 

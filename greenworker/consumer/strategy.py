@@ -21,18 +21,18 @@ from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import Delivery
 from greenworker.errors import AppError, MalformedMessage, NotRegistered, UnsignedMessage
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.middleware import MiddlewareStack
+from greenworker.execution.middleware.base import MiddlewareStack
 from greenworker.execution.request import Request, identity_of
+from greenworker.execution.scheduling.dispatch import Dispatcher
+from greenworker.execution.scheduling.scheduler import Scheduler
 from greenworker.execution.settlement import Settler
 from greenworker.protocol.dead_letters import MALFORMED, UNSIGNED
 from greenworker.protocol.message import Limits, TaskMessage, decode_task, salvage_task
 from greenworker.protocol.redelivery import SENT_AGAIN
 from greenworker.protocol.signing import check_signature
-from greenworker.scheduling.dispatch import Dispatcher
-from greenworker.scheduling.scheduler import Scheduler
 
 if TYPE_CHECKING:
-    from greenworker.scheduling.fair.parking import FairParking
+    from greenworker.execution.scheduling.fair.parking import FairParking
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class TaskServices:
 
     ``set_aside`` is called for each message before it is decoded, and returns True if it has diverted a message that
     may not run yet. It is None if no task has a limit that needs it. For ``crash_count``, see
-    scheduling/gates/quarantine. For ``paused`` and ``set_aside_paused``, see scheduling/gates/task_controls.
+    execution/scheduling/gates/quarantine. For ``paused`` and ``set_aside_paused``, see execution/scheduling/gates/task_controls.
     """
 
     ledger: Ledger

@@ -1,7 +1,7 @@
 """The ``throttle`` agent: shrinks the pool while the event loop lags or memory is low, and grows it back afterwards.
 
 The loop can lag because it has too many tasks or because a single task blocks it, and fewer slots only help in the
-first case. The fraction of late lag samples (watchdog/lag) distinguishes the two: samples are taken at regular
+first case. The fraction of late lag samples (execution/watchdog/lag) distinguishes the two: samples are taken at regular
 intervals, so it equals the fraction of time that the loop is busy. Lag only shrinks the pool if that is at least 90%.
 """
 
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from greenworker.base.records import record
 from greenworker.base.resources import resident_bytes
 from greenworker.consumer.actor import Actor
-from greenworker.watchdog.lag import percentile
+from greenworker.execution.watchdog.lag import percentile
 
 if TYPE_CHECKING:
     from greenworker.consumer.consumer import Consumer

@@ -13,8 +13,6 @@ from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 
-from greenworker.adaptive.fixed_limits import FIXED_SHARE
-from greenworker.adaptive.task_state import TaskState
 from greenworker.app.limits import limits_of
 from greenworker.app.send.routes import find_pattern
 from greenworker.base.resources import cpu_count
@@ -23,6 +21,8 @@ from greenworker.catalog.integrations import INTEGRATIONS
 from greenworker.control.node import Node
 from greenworker.diagnosis.facts import ErrorGroup, Limit, MaxRunning, NodeFacts, Setup, Tally, TaskFacts
 from greenworker.diagnosis.wire import read
+from greenworker.execution.scheduling.auto_concurrency.fixed_limits import FIXED_SHARE
+from greenworker.execution.scheduling.auto_concurrency.task_state import TaskState
 from greenworker.green.patching import GREEN_POOLS, blocking_drivers
 from greenworker.green.stacks import IMPORTING
 from greenworker.integrations.django.release import uses_django

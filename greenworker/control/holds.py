@@ -21,8 +21,8 @@ from greenworker.diagnosis.costs import runs_at_once, summarize_costs
 from greenworker.diagnosis.facts import TaskFacts
 from greenworker.diagnosis.holds import CHILD_COUNT, DOCTOR, IN_CHILDREN, ONE_AT_A_TIME, SLOTS, describe_hold
 from greenworker.diagnosis.vitals import Hold
-from greenworker.scheduling import waits
-from greenworker.scheduling.stats import TaskStats
+from greenworker.execution.scheduling import waits
+from greenworker.execution.scheduling.stats import TaskStats
 from greenworker.settings.baseline import has_default_concurrency, may_run_green
 
 logger = logging.getLogger(__name__)

@@ -39,14 +39,14 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.control import checkup
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError, GreenworkerError, MalformedMessage, StateFolderError
+from greenworker.execution.middleware.history import SCHEDULED, PastTask, chord_body, matches
 from greenworker.execution.request import Request, Stage
-from greenworker.middleware.history import SCHEDULED, PastTask, chord_body, matches
+from greenworker.execution.scheduling.waits import LOOP
 from greenworker.protocol.display import MAX_REPR_CHARS
 from greenworker.protocol.history import Query
 from greenworker.protocol.message import Limits, TaskMessage, decode_task
 from greenworker.protocol.stamps import stamps_of
 from greenworker.protocol.waiting import exists_since
-from greenworker.scheduling.waits import LOOP
 from greenworker.settings.model import BrokerSettings
 from greenworker.settings.printing import shown_values
 from greenworker.settings.secrets import mask_url

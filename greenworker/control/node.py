@@ -15,23 +15,23 @@ from greenworker.broker.events import EventDispatcher
 from greenworker.control.cluster import Cluster
 from greenworker.diagnosis.facts import TaskFacts
 from greenworker.diagnosis.vitals import StateFinding
+from greenworker.execution.isolation.modes import Modes
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.limit_overrides import TaskLimits
+from greenworker.execution.middleware.costs import TaskCosts
+from greenworker.execution.middleware.history import TaskHistory
+from greenworker.execution.middleware.task_keys import KeyCounts
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
-from greenworker.isolation.modes import Modes
-from greenworker.middleware.costs import TaskCosts
-from greenworker.middleware.history import TaskHistory
-from greenworker.middleware.task_keys import KeyCounts
+from greenworker.execution.scheduling.dispatch import Dispatcher
+from greenworker.execution.scheduling.gates.task_controls import TaskControls
+from greenworker.execution.scheduling.scheduler import Scheduler
+from greenworker.execution.watchdog.loop_monitor import LoopWatch
 from greenworker.pool.base import Pool
 from greenworker.pool.size import PoolSize
 from greenworker.protocol.control_state import PersistedCommand
-from greenworker.scheduling.dispatch import Dispatcher
-from greenworker.scheduling.gates.task_controls import TaskControls
-from greenworker.scheduling.scheduler import Scheduler
 from greenworker.service.handover import Handover
 from greenworker.settings import Settings
-from greenworker.watchdog.loop_monitor import LoopWatch
 
 
 class Worker(Protocol):

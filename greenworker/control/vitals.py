@@ -31,10 +31,10 @@ from greenworker.diagnosis.stuck import STUCK_AFTER
 from greenworker.diagnosis.vitals import LOST_PERIOD, Run
 from greenworker.errors import GreenworkerError
 from greenworker.execution.request import Request, Stage
+from greenworker.execution.watchdog.loop_monitor import locations
 from greenworker.green.cpu_wait import cpu_wait
 from greenworker.green.stacks import Location
 from greenworker.protocol.results import SUCCESS
-from greenworker.watchdog.loop_monitor import locations
 
 logger = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from greenworker.protocol.costs import CostsByName
 
 @record
 class Tally:
-    """How a task name's runs have gone: see ``scheduling/tally``. The keys of the counts are in losses.CONDITIONS."""
+    """How a task name's runs have gone: see ``execution/scheduling/tally``. The keys of the counts are in losses.CONDITIONS."""
 
     runs: Mapping[str, int] = field(default_factory=dict)
     bad: Mapping[str, int] = field(default_factory=dict)
@@ -69,7 +69,9 @@ class TaskFacts:
     watched_runs: int | None = None  # None if nothing watches its runs
     is_examined: bool = False  # in a child, with enough successful runs
     shares: Mapping[str, bool] = field(default_factory=dict)
-    obstacles: Sequence[str] = ()  # the other reasons against green threads: see ``isolation/advice/obstacles``
+    obstacles: Sequence[
+        str
+    ] = ()  # the other reasons against green threads: see ``execution/isolation/advice/obstacles``
 
     # Its runs
     runs: int = 0

@@ -40,7 +40,7 @@ CONDITIONS = {
 
 
 class Losses:
-    """The sum of one name's tallies (``scheduling/tally``) on all nodes. The counts are by the keys of CONDITIONS."""
+    """The sum of one name's tallies (``execution/scheduling/tally``) on all nodes. The counts are by the keys of CONDITIONS."""
 
     def __init__(self, name: str, found: Deployment) -> None:
         self.name = name

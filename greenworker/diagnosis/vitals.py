@@ -44,7 +44,7 @@ class TaskVitals:
     in_children: bool = False
     waiting: Mapping[str, int] = field(default_factory=dict)  # by queue: the tasks that are due, but have not started
     waited: float = 0.0  # the longest time since the worker received one of those waiting tasks
-    held_by: str | None = None  # what they wait for: see scheduling/waits
+    held_by: str | None = None  # what they wait for: see execution/scheduling/waits
     ended_ago: float | None = None
     usual: float | None = None  # its longest recent success
 

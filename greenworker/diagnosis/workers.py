@@ -20,8 +20,8 @@ from greenworker.diagnosis.model import (
     without_passwords,
 )
 from greenworker.diagnosis.tasks import BLOCKS, TaskSummary, summarize_tasks
+from greenworker.execution.isolation.modes import ini_lines
 from greenworker.green.stacks import IMPORT_ADVICE, IMPORTING
-from greenworker.isolation.modes import ini_lines
 from greenworker.settings.named import PROCESS
 
 CONSUMER_TIMEOUT = 30 * MINUTE  # RabbitMQ's default; it does not tell clients its own

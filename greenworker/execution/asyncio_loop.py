@@ -222,7 +222,7 @@ class EventLoop:
     def __init__(self, backend: Backend, timer: Timer | None, block_after: float, around: Around | None) -> None:
         """Start the loop. With a ``timer``, log any task that blocks it for ``block_after`` seconds.
 
-        That applies only to pools that are not green. In green pools, watchdog/blocking.py watches the hub.
+        That applies only to pools that are not green. In green pools, execution/watchdog/blocking.py watches the hub.
         """
         self._around = around
         self._run = _run_in_greenlet if backend.green else _run_in_thread

@@ -30,7 +30,7 @@ from greenworker.execution import coroutines
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import OnOverdue, OnStuck, TimedCalls, TimeLimits, roll_back_stopped
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.middleware import HookLists, MiddlewareStack
+from greenworker.execution.middleware.base import HookLists, MiddlewareStack
 from greenworker.execution.outcome import (
     Failed,
     Ignored,

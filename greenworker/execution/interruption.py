@@ -3,7 +3,7 @@
 Rules:
 
 * Each limit is raised once, and only in the body. If the body is waiting, the timer raises it. A CPU-bound body keeps
-  the timer from running, so a signal (``watchdog/preemption.py``) makes that greenlet call ``raise_due`` itself.
+  the timer from running, so a signal (``execution/watchdog/preemption.py``) makes that greenlet call ``raise_due`` itself.
 * After its hard limit a request is settled, whatever the body does. The body has SETTLE_DELAY to exit; after that it is
   overdue, and the request is settled without it. It may keep cleaning up alongside other tasks. If that cleanup is
   CPU-bound it is made to yield, and after CLEANUP_TIMEOUT it is suspended permanently, because it could otherwise
@@ -56,7 +56,7 @@ class TimeLimits:
     """The time limits of one running body. At least one of the two is set.
 
     ``due_at`` (monotonic) is when a CPU-bound body must next be interrupted. It is written in the hub's thread and read
-    by the native watchdog thread (watchdog/blocking.py).
+    by the native watchdog thread (execution/watchdog/blocking.py).
     """
 
     __slots__ = (

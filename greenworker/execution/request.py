@@ -196,9 +196,11 @@ class Request:
         self.runtime = 0.0
         self.stopwatch: Stopwatch | None = None  # while it runs in this process
         self.breakdown: Breakdown | None = None  # of its runtime
-        self.weight = self.call_weight = 1  # the runs that its time and its calls stand for: see scheduling/sampling
+        self.weight = self.call_weight = (
+            1  # the runs that its time and its calls stand for: see execution/scheduling/sampling
+        )
         self.stage = _RECEIVED
-        self.line: Any = None  # the line in which it waits: see scheduling/queue
+        self.line: Any = None  # the line in which it waits: see execution/scheduling/queue
         self.number = 0  # decides its position in that line
         self.run: Run | None = None
         self.child: Child | None = None  # None if it runs in the worker's own process

@@ -50,7 +50,7 @@ from greenworker.execution.chords import AppChords, Chords, is_part
 from greenworker.execution.inflight import SUCCEEDED
 from greenworker.execution.ledger import DELAYED_HEADER, Ledger
 from greenworker.execution.links import Link, LinkBuilder, abandoned_by, as_message, children, later_tasks
-from greenworker.execution.middleware import MiddlewareStack
+from greenworker.execution.middleware.base import MiddlewareStack
 from greenworker.execution.outcome import (
     Failed,
     Ignored,

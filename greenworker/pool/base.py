@@ -1,7 +1,7 @@
 """The pool interface, and the capabilities of each kind of pool.
 
 Pools are created in ``worker/steps.py``. A job is a callable that receives its own Run. Pools know nothing of tasks:
-``scheduling/scheduler`` decides when those are submitted.
+``execution/scheduling/scheduler`` decides when those are submitted.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Headers that mark a message as a possible redelivery when the broker does not know and delivers it as new.
 
 A worker that has already run such a task, or finds its result, does not run it again. The message may also have crashed
-a process before (see scheduling/gates/quarantine.py).
+a process before (see execution/scheduling/gates/quarantine.py).
 """
 
 from __future__ import annotations

@@ -260,7 +260,7 @@ class TextFormatter(_Formatter):
 class JsonFormatter(_Formatter):
     """One JSON object per line: at (ISO 8601 UTC), level, logger, message, task_id, task_name, exception, extras."""
 
-    # Returns the field task_keys for a task id, in a process that logs any (middleware/task_keys)
+    # Returns the field task_keys for a task id, in a process that logs any (execution/middleware/task_keys)
     keys_of: ClassVar[Callable[[str], Mapping[str, str] | None] | None] = None
 
     def format(self, record: logging.LogRecord) -> str:

@@ -2,7 +2,7 @@
 
 A supervisor reports from its main loop, which never blocks. In a single process, a CPU-bound task can block the event
 loop indefinitely, so a native thread reports instead. That thread pings systemd's watchdog only while our own watchdog
-is monitoring the loop, since ours detects hangs and terminates them (watchdog/hangs.py).
+is monitoring the loop, since ours detects hangs and terminates them (execution/watchdog/hangs.py).
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from greenworker.celery_compat.watched_runs import CeleryWatch
-from greenworker.sharing.hazards import Hazard, Hazards
+from greenworker.execution.shared_state.hazards import Hazard, Hazards
 
 
 def export(watch: CeleryWatch) -> dict[str, Any]:

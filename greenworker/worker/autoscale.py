@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from greenworker.base.clock import Ticker
 from greenworker.bootsteps import Step
+from greenworker.execution.watchdog.lag import percentile
 from greenworker.settings.kinds import SlotRange
-from greenworker.watchdog.lag import percentile
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -17,7 +17,7 @@ from greenworker.base.readable import wait_readable
 from greenworker.base.threads import LoopThread
 from greenworker.beat.scheduler import STOP_TIMEOUT, Scheduler, beat_store
 from greenworker.beat.timetable import periodic_tasks
-from greenworker.isolation.children.fork_server import ForkServer, kill_group
+from greenworker.execution.isolation.children.fork_server import ForkServer, kill_group
 from greenworker.worker.controller import WorkController
 
 logger = logging.getLogger(__name__)

@@ -1,7 +1,7 @@
 """The main loop of a child process, which runs one task at a time in its main thread. It is not monkey-patched.
 
 The child has the same executor as the worker, and the middleware that runs the project's code. The worker keeps the
-delivery, the time limits and all settlement (``isolation/children/process``).
+delivery, the time limits and all settlement (``execution/isolation/children/process``).
 """
 
 from __future__ import annotations
@@ -34,10 +34,27 @@ from greenworker.consumer.strategy import resolve
 from greenworker.errors import StopTask
 from greenworker.execution.coroutines import MainThreadRunner
 from greenworker.execution.executor import BODY_CALLER_FILES
+from greenworker.execution.isolation.advice.obstacles import find_obstacles
+from greenworker.execution.isolation.children.channel import (
+    INTERRUPT_SIGNAL,
+    Examined,
+    Job,
+    JobResult,
+    Receiver,
+    ReportKind,
+    Usage,
+    dumps_with_errors,
+    frame,
+)
+from greenworker.execution.isolation.children.fork_server import ForkServer, flush_streams
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.middleware import Middleware, MiddlewareStack
+from greenworker.execution.middleware.base import Middleware, MiddlewareStack
+from greenworker.execution.middleware.hooks import HookRunner
+from greenworker.execution.middleware.release import worker_releases
+from greenworker.execution.middleware.start_context import StartContext
 from greenworker.execution.outcome import Requeued, Succeeded
 from greenworker.execution.request import START, SUBMIT, Request
+from greenworker.execution.shared_state.examination import Examiner
 from greenworker.green import native
 from greenworker.green.backends import is_patched
 from greenworker.green.cpu_wait import CoreWait, cpu_wait
@@ -52,25 +69,8 @@ from greenworker.integrations.forking import close_django_connections, flush_lib
 from greenworker.integrations.registry import registry
 from greenworker.integrations.sqlalchemy.refusals import refusal_guard
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers, track_users
-from greenworker.isolation.advice.obstacles import find_obstacles
-from greenworker.isolation.children.channel import (
-    INTERRUPT_SIGNAL,
-    Examined,
-    Job,
-    JobResult,
-    Receiver,
-    ReportKind,
-    Usage,
-    dumps_with_errors,
-    frame,
-)
-from greenworker.isolation.children.fork_server import ForkServer, flush_streams
-from greenworker.middleware.hooks import HookRunner
-from greenworker.middleware.release import worker_releases
-from greenworker.middleware.start_context import StartContext
 from greenworker.protocol.message import Limits, decode_task
 from greenworker.settings.baseline import has_native_pool
-from greenworker.sharing.examination import Examiner
 from greenworker.signals import worker_process_init, worker_process_shutdown
 from greenworker.worker.controller import WorkController, freeze_and_trim_memory
 from greenworker.worker.execution import ordered_middleware
@@ -248,7 +248,7 @@ class ChildWorker:
         self._names.add(request.name)
         outcome = result.outcome
         if type(outcome) is not Succeeded and self._app.settings.limits:
-            from greenworker.middleware.breakers import with_verdict  # imported lazily, as in worker/limits
+            from greenworker.execution.middleware.breakers import with_verdict  # imported lazily, as in worker/limits
 
             outcome = with_verdict(request, outcome)
         outcome, state = self._handoff.report(request, outcome)

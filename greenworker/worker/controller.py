@@ -27,18 +27,21 @@ from greenworker.bootsteps.order import load_user_steps
 from greenworker.broker.delivery import QueueSpec
 from greenworker.consumer.consumer import Consumer
 from greenworker.errors import EXIT_OK, EXIT_PUT_BACK, EXIT_SOFTWARE
+from greenworker.execution.isolation.children.fork_server import ForkServer
 from greenworker.execution.ledger import MAX_LOST_ACKS, UNCONFIRMED_AGE, Ledger
+from greenworker.execution.middleware.metrics import TaskMetrics
+from greenworker.execution.middleware.start_context import StartContext
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.running import RunningTasks
+from greenworker.execution.scheduling.gates.database import DatabaseGate
+from greenworker.execution.watchdog.guardian import Guardian
+from greenworker.execution.watchdog.loop_monitor import LoopWatch
+from greenworker.execution.watchdog.preemption import Blocker, preemption
 from greenworker.green.backends import get_backend
 from greenworker.green.base import Backend
-from greenworker.isolation.children.fork_server import ForkServer
-from greenworker.middleware.metrics import TaskMetrics
-from greenworker.middleware.start_context import StartContext
 from greenworker.pool.base import CAPABILITIES, Pool
 from greenworker.pool.size import PoolSize
 from greenworker.protocol.display import bounded_text
-from greenworker.scheduling.gates.database import DatabaseGate
 from greenworker.service.early_signals import SHUTDOWN_SIGNALS, term_means_quit
 from greenworker.service.handover import Handover
 from greenworker.service.ipc import REPORT_INTERVAL, Report
@@ -53,9 +56,6 @@ from greenworker.signals import (
     worker_shutdown,
     worker_shutting_down,
 )
-from greenworker.watchdog.guardian import Guardian
-from greenworker.watchdog.loop_monitor import LoopWatch
-from greenworker.watchdog.preemption import Blocker, preemption
 from greenworker.worker.engine import Engine
 from greenworker.worker.isolation import Isolation
 from greenworker.worker.process.restart import Restarter, SpawnPreflight

@@ -10,11 +10,11 @@ from greenworker.app.services import results_store
 from greenworker.base.records import record
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.executor import TaskExecutor
+from greenworker.execution.isolation.children.handoff import Handoff
 from greenworker.execution.links import LinkBuilder
+from greenworker.execution.middleware.reporting import TaskLog
 from greenworker.execution.running import RunningTasks
 from greenworker.execution.settlement import Settler
-from greenworker.isolation.children.handoff import Handoff
-from greenworker.middleware.reporting import TaskLog
 from greenworker.results.store import PendingResults
 
 

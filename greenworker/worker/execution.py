@@ -27,10 +27,34 @@ from greenworker.errors import BrokerError, StateFolderError
 from greenworker.execution.early_acks import EarlyAcks
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.interruption import TimedCalls
+from greenworker.execution.isolation.repairs.run_output import RunOutput
+from greenworker.execution.isolation.repairs.task_attributes import TaskAttributes
 from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.links import ERRBACK_TIMEOUT
-from greenworker.execution.middleware import Middleware, MiddlewareStack
+from greenworker.execution.middleware.base import Middleware, MiddlewareStack
+from greenworker.execution.middleware.costs import TaskCosts
+from greenworker.execution.middleware.history import TaskHistory
+from greenworker.execution.middleware.hooks import HookRunner, Hooks
+from greenworker.execution.middleware.project import ProjectMiddleware, project_middleware
+from greenworker.execution.middleware.release import Releases, worker_releases
+from greenworker.execution.middleware.reporting import StartedResults, TaskEvents
+from greenworker.execution.middleware.signals import Signals
+from greenworker.execution.middleware.start_context import StartContext
+from greenworker.execution.middleware.task_keys import KeyCounts, KeysInLog
+from greenworker.execution.middleware.time_limits import FixedTimeLimits
+from greenworker.execution.middleware.unique import UniqueLocks
 from greenworker.execution.request import Request, Stage
+from greenworker.execution.scheduling.dispatch import Dispatcher
+from greenworker.execution.scheduling.gates.base import Divert, Gate
+from greenworker.execution.scheduling.gates.concurrency import ConcurrencyGate
+from greenworker.execution.scheduling.gates.database import DatabaseGate
+from greenworker.execution.scheduling.gates.limiter import LastCheck
+from greenworker.execution.scheduling.gates.one_at_a_time import OneAtATimeGate
+from greenworker.execution.scheduling.gates.quarantine import PoisonDetector
+from greenworker.execution.scheduling.gates.rate import RateGate
+from greenworker.execution.scheduling.gates.task_controls import TaskControls
+from greenworker.execution.scheduling.scheduler import Scheduler
+from greenworker.execution.scheduling.stats import TaskStats
 from greenworker.execution.settlement import Settler
 from greenworker.execution.subprocesses import track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
@@ -39,31 +63,7 @@ from greenworker.green.switch_timer import SwitchTimer
 from greenworker.green.thread_jobs import attribute_jobs_to_submitters
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
-from greenworker.isolation.repairs.run_output import RunOutput
-from greenworker.isolation.repairs.task_attributes import TaskAttributes
-from greenworker.middleware.costs import TaskCosts
-from greenworker.middleware.history import TaskHistory
-from greenworker.middleware.hooks import HookRunner, Hooks
-from greenworker.middleware.project import ProjectMiddleware, project_middleware
-from greenworker.middleware.release import Releases, worker_releases
-from greenworker.middleware.reporting import StartedResults, TaskEvents
-from greenworker.middleware.signals import Signals
-from greenworker.middleware.start_context import StartContext
-from greenworker.middleware.task_keys import KeyCounts, KeysInLog
-from greenworker.middleware.time_limits import FixedTimeLimits
-from greenworker.middleware.unique import UniqueLocks
 from greenworker.pool.base import PoolClosedError
-from greenworker.scheduling.dispatch import Dispatcher
-from greenworker.scheduling.gates.base import Divert, Gate
-from greenworker.scheduling.gates.concurrency import ConcurrencyGate
-from greenworker.scheduling.gates.database import DatabaseGate
-from greenworker.scheduling.gates.limiter import LastCheck
-from greenworker.scheduling.gates.one_at_a_time import OneAtATimeGate
-from greenworker.scheduling.gates.quarantine import PoisonDetector
-from greenworker.scheduling.gates.rate import RateGate
-from greenworker.scheduling.gates.task_controls import TaskControls
-from greenworker.scheduling.scheduler import Scheduler
-from greenworker.scheduling.stats import TaskStats
 from greenworker.settings import Settings
 from greenworker.settings.baseline import has_fixed_concurrency, switches_as_in_celery
 from greenworker.settings.state import state_directory
@@ -76,7 +76,7 @@ from greenworker.worker.state_db import StateDB
 
 if TYPE_CHECKING:
     from greenworker.broker.publisher import Publisher
-    from greenworker.scheduling.stats import Statistics
+    from greenworker.execution.scheduling.stats import Statistics
     from greenworker.worker.controller import WorkController
     from greenworker.worker.history_writer import HistoryWriter
     from greenworker.worker.host_limits import HostLimits
@@ -398,7 +398,7 @@ class Execution:
         worker = self._worker
         make: Callable[..., Dispatcher] = Dispatcher
         if self.app.debounced:
-            from greenworker.scheduling.debounce import DebouncingDispatcher  # most workers never need it
+            from greenworker.execution.scheduling.debounce import DebouncingDispatcher  # most workers never need it
 
             assert self.limits.calls is not None
             rules = {task.name: rule for task in self.app.tasks.values() if (rule := limits_of(task).debounce)}
@@ -426,7 +426,7 @@ class Execution:
         set_aside = self.limits.set_aside
         if set_aside is None or not self.app.debounced:
             return set_aside
-        from greenworker.scheduling.debounce import unless_debounced
+        from greenworker.execution.scheduling.debounce import unless_debounced
 
         return partial(unless_debounced, self.app.debounced, set_aside)
 

@@ -23,11 +23,11 @@ from greenworker.app.task_sections import history_for
 from greenworker.base.threads import LoopThread, yield_to_hub
 from greenworker.broker.history import Chunk
 from greenworker.errors import GreenworkerError
-from greenworker.execution.middleware import Middleware
+from greenworker.execution.middleware.base import Middleware
+from greenworker.execution.middleware.costs import NewCosts, TaskCosts, add_run_time, wait_error_of, wait_of
+from greenworker.execution.middleware.history import PastTask, TaskHistory, unsuccessful, was_timed
 from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.execution.request import Request
-from greenworker.middleware.costs import NewCosts, TaskCosts, add_run_time, wait_error_of, wait_of
-from greenworker.middleware.history import PastTask, TaskHistory, unsuccessful, was_timed
 from greenworker.protocol.display import bounded_text
 from greenworker.protocol.history import FIELDS, PERIODS, RUNS, SHORT_PERIOD, SPANS, PeriodCosts, pack, term, terms_of
 from greenworker.protocol.message import TaskMessage

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from greenworker.app.services import limit_store
-from greenworker.execution.middleware import Middleware
+from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.request import Request
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.green.backends import is_patched

@@ -23,27 +23,27 @@ from greenworker.control.node import Children
 from greenworker.diagnosis.facts import TaskFacts
 from greenworker.diagnosis.vitals import StateFinding
 from greenworker.errors import GreenworkerError
-from greenworker.execution.shared_state import WORKING_DIRECTORY, SharedState
-from greenworker.isolation.children.allowance import ChildAllowance
-from greenworker.isolation.children.fork_server import ForkServer
-from greenworker.isolation.children.plan import IDLE_AUTO, plan_children
-from greenworker.isolation.modes import FOR_PREFORK, Modes, name_ini_lines
+from greenworker.execution.isolation.advice.conflicts import WORKING_DIRECTORY, SharedState
+from greenworker.execution.isolation.children.allowance import ChildAllowance
+from greenworker.execution.isolation.children.fork_server import ForkServer
+from greenworker.execution.isolation.children.plan import IDLE_AUTO, plan_children
+from greenworker.execution.isolation.modes import FOR_PREFORK, Modes, name_ini_lines
+from greenworker.execution.scheduling.stats import Statistics
+from greenworker.execution.scheduling.waits import CHILD, SLOT
+from greenworker.execution.shared_state.hazards import Hazard, is_cleared
+from greenworker.execution.shared_state.source import ProjectCode
 from greenworker.pool.base import Pool
-from greenworker.scheduling.stats import Statistics
-from greenworker.scheduling.waits import CHILD, SLOT
 from greenworker.settings.baseline import Baseline, has_default_concurrency, has_fixed_concurrency, has_one_slot
 from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import GREEN, PROCESS
-from greenworker.sharing.hazards import Hazard, is_cleared
-from greenworker.sharing.source import ProjectCode
 from greenworker.worker.engine import Engine
 
 if TYPE_CHECKING:  # imported where they are used, because most workers with only green tasks need none of them
-    from greenworker.isolation.advice.refreshes import Refresh
-    from greenworker.isolation.advice.state_watch import WorkerWatch
-    from greenworker.isolation.children.process import ChildProcess
-    from greenworker.scheduling.gates.child import ChildGate
+    from greenworker.execution.isolation.advice.refreshes import Refresh
+    from greenworker.execution.isolation.advice.state_watch import WorkerWatch
+    from greenworker.execution.isolation.children.process import ChildProcess
+    from greenworker.execution.scheduling.gates.child import ChildGate
 
 logger = logging.getLogger(__name__)
 
@@ -107,15 +107,15 @@ class Isolation:
         self._statistics = statistics
         self._shared_state = SharedState(self.project, timer, self._is_cleared, self._how_to_move)
         if self._watches_green_runs():
-            from greenworker.isolation.advice.state_watch import WorkerWatch
+            from greenworker.execution.isolation.advice.state_watch import WorkerWatch
 
             self.watch = WorkerWatch(self.project, self._shared_state.report)
         if self.server is None:
             return None
-        from greenworker.isolation.advice.examinations import Examinations
-        from greenworker.isolation.children.pool import ChildPool
-        from greenworker.isolation.children.process import ChildServices
-        from greenworker.scheduling.gates.child import ChildGate
+        from greenworker.execution.isolation.advice.examinations import Examinations
+        from greenworker.execution.isolation.children.pool import ChildPool
+        from greenworker.execution.isolation.children.process import ChildServices
+        from greenworker.execution.scheduling.gates.child import ChildGate
 
         self._warn_of_split_refreshes()
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
@@ -211,7 +211,7 @@ class Isolation:
         """Whether this is a Celery project whose runs may be examined, on a Python that our readers understand."""
         if self.settings.celery_pool is None or not self.settings.worker.watch_shared_state:
             return False
-        from greenworker.isolation.advice.self_check import check_readers
+        from greenworker.execution.isolation.advice.self_check import check_readers
 
         failure = check_readers()
         if failure is not None:
@@ -238,8 +238,8 @@ class Isolation:
     @cached_property
     def _refreshes(self) -> Sequence[Refresh]:
         """Reading the code of all tasks takes a while, so a worker without children does it only on demand."""
-        from greenworker.isolation.advice.refreshes import find_refreshes
-        from greenworker.isolation.advice.self_check import check_readers
+        from greenworker.execution.isolation.advice.refreshes import find_refreshes
+        from greenworker.execution.isolation.advice.self_check import check_readers
 
         if not (self.can_examine or check_readers() is None):
             return ()
@@ -313,7 +313,7 @@ class Isolation:
         return tasks
 
     def _with_child_runs(self, name: str, facts: TaskFacts) -> TaskFacts:
-        from greenworker.isolation.advice.task_code import process_use
+        from greenworker.execution.isolation.advice.task_code import process_use
 
         if self._gate is None:
             return facts

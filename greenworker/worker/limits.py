@@ -13,24 +13,24 @@ from greenworker.broker.delivery import Delivery
 from greenworker.broker.drivers import driver_class_for
 from greenworker.broker.mover import Mover
 from greenworker.execution.request import Request
+from greenworker.execution.scheduling.gates.base import Divert
+from greenworker.execution.scheduling.gates.limiter import Limiter
+from greenworker.execution.scheduling.gates.max_running import MaxRunningLimiter
+from greenworker.execution.scheduling.scheduler import Scheduler
+from greenworker.execution.scheduling.side_queues.keeper import SideQueueKeeper
+from greenworker.execution.scheduling.side_queues.listing import SideQueueListing
+from greenworker.execution.scheduling.side_queues.queues import SideQueues
 from greenworker.execution.settlement import Settler
 from greenworker.limits.client import LimitClient
 from greenworker.limits.keyed import UNLIMITED, KeyedLimit
 from greenworker.limits.notation import WHOLE_TASK
 from greenworker.limits.rate_limits import RateLimits, SharedRate
 from greenworker.limits.store import SideQueue
-from greenworker.scheduling.gates.base import Divert
-from greenworker.scheduling.gates.limiter import Limiter
-from greenworker.scheduling.gates.max_running import MaxRunningLimiter
-from greenworker.scheduling.scheduler import Scheduler
-from greenworker.scheduling.side_queues.keeper import SideQueueKeeper
-from greenworker.scheduling.side_queues.listing import SideQueueListing
-from greenworker.scheduling.side_queues.queues import SideQueues
 from greenworker.worker.scheduling import queue_order
 
 if TYPE_CHECKING:
-    from greenworker.middleware.breakers import Breakers
-    from greenworker.scheduling.fair.parking import FairParking
+    from greenworker.execution.middleware.breakers import Breakers
+    from greenworker.execution.scheduling.fair.parking import FairParking
     from greenworker.worker.controller import WorkController
 
 logger = logging.getLogger(__name__)
@@ -94,8 +94,8 @@ class WorkerLimits:
         if not self._fair_rules or self._listing is None:
             return None
         # Imported lazily: most workers have no such tasks
-        from greenworker.scheduling.fair.order import FairQueue
-        from greenworker.scheduling.fair.parking import FairParking
+        from greenworker.execution.scheduling.fair.order import FairQueue
+        from greenworker.execution.scheduling.fair.parking import FairParking
 
         worker = self._worker
         self._fair = FairParking(
@@ -247,8 +247,8 @@ class WorkerLimits:
         if not timed:
             return MaxRunningLimiter(**services)
         # Imported lazily: most workers have no such limits
-        from greenworker.middleware.breakers import Breakers
-        from greenworker.scheduling.gates.timed_limits import TimedLimiter
+        from greenworker.execution.middleware.breakers import Breakers
+        from greenworker.execution.scheduling.gates.timed_limits import TimedLimiter
 
         self.breakers = self.breakers or Breakers(self._client.store, worker.settings, worker.timer)
         return TimedLimiter(breakers=self.breakers, **services)

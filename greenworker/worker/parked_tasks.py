@@ -17,7 +17,7 @@ from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.threads import QueueThread
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import BrokerError
-from greenworker.execution.middleware import Middleware
+from greenworker.execution.middleware.base import Middleware
 from greenworker.settings import Settings
 
 logger = logging.getLogger(__name__)

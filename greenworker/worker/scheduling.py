@@ -9,14 +9,14 @@ from contextlib import AbstractContextManager
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
 
-from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.app.task_sections import has_history
 from greenworker.base.resources import cpu_count, default_memory_budget, limited_cgroup_statistics
 from greenworker.base.tree_memory import TreeMemory
 from greenworker.broker.drivers import driver_class_for
-from greenworker.scheduling.pacer import LoopPacer, Pacer, StartBatch
-from greenworker.scheduling.queue import QueueOrder
-from greenworker.scheduling.stats import Statistics
+from greenworker.execution.scheduling.auto_concurrency.policy import ConcurrencyPolicy
+from greenworker.execution.scheduling.pacer import LoopPacer, Pacer, StartBatch
+from greenworker.execution.scheduling.queue import QueueOrder
+from greenworker.execution.scheduling.stats import Statistics
 from greenworker.settings.baseline import has_fixed_concurrency
 
 if TYPE_CHECKING:

@@ -23,18 +23,18 @@ from greenworker.consumer.queues import QueueChanges
 from greenworker.consumer.stand_in import StandIn
 from greenworker.consumer.steps import STEPS as CONSUMER_STEPS
 from greenworker.errors import SettingsError, StopTask
+from greenworker.execution.middleware.project import find_middleware
 from greenworker.execution.request import Request
+from greenworker.execution.watchdog.blocking import BlockPolicy
+from greenworker.execution.watchdog.hangs import HangWatch
+from greenworker.execution.watchdog.loop_monitor import LoopWatch
 from greenworker.green.base import Backend
-from greenworker.middleware.project import find_middleware
 from greenworker.pool.base import CAPABILITIES, Pool, Run
 from greenworker.pool.keeping import IDLE_INTERVAL, KeepingLimits, KeepingPool
 from greenworker.pool.size import PoolSize
 from greenworker.pool.slots import SlotPool, ThreadPool
 from greenworker.pool.solo import SoloPool
 from greenworker.settings import Settings
-from greenworker.watchdog.blocking import BlockPolicy
-from greenworker.watchdog.hangs import HangWatch
-from greenworker.watchdog.loop_monitor import LoopWatch
 from greenworker.worker.autoreload import Autoreload
 from greenworker.worker.autoscale import Autoscale
 from greenworker.worker.controller import WorkController

@@ -28,13 +28,13 @@ from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.outcome import Outcome, Rejected, Retried, Succeeded
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
+from greenworker.execution.scheduling.dispatch import Dispatcher
+from greenworker.execution.scheduling.gates.max_running import MaxRunningLimiter
 from greenworker.limits.keyed import KeyedLimit
 from greenworker.limits.notation import parse_max_running
 from greenworker.limits.rate_limits import RateLimits
 from greenworker.limits.store import SideQueue
 from greenworker.protocol.message import TaskMessage, encode_task
-from greenworker.scheduling.dispatch import Dispatcher
-from greenworker.scheduling.gates.max_running import MaxRunningLimiter
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution.fakes import make_executor
 from tests.support.execution.settling import SettlerBench

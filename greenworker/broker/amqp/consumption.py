@@ -11,7 +11,7 @@ A change of prefetch never cancels a consumer of a quorum queue that holds messa
 not take them back until the node returned. Such a window therefore shrinks only once its queue is empty, and until then
 the QueueScheduler buffers the excess. The exceptions are running out of memory, a single active consumer, and a queue
 that is overfull: for OVERFULL_TIMEOUT it has had over twice as many messages here as are wanted. Its window shrinks,
-and its buffer is dispatched, so that the worker can hand the excess back (scheduling/look_ahead).
+and its buffer is dispatched, so that the worker can hand the excess back (execution/scheduling/look_ahead).
 
 A consumer that replaces others starts empty, and so takes a whole window on top of what they hold. A replacement
 therefore waits while more than a window is left over from earlier ones, or repeated changes would take in any backlog.

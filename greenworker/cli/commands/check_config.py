@@ -24,8 +24,8 @@ from greenworker.cli.project import (
 from greenworker.cli.section_warnings import section_warnings
 from greenworker.cli.version_check import check_integrations, check_private_names
 from greenworker.errors import EXIT_CONFIG, EXIT_OK, SettingsError
+from greenworker.execution.isolation.children.plan import IDLE_AUTO, plan_children
 from greenworker.integrations.socketio import socketio_warnings
-from greenworker.isolation.children.plan import IDLE_AUTO, plan_children
 from greenworker.settings.baseline import has_default_concurrency, has_fixed_concurrency
 from greenworker.settings.command_line import add_arguments, settings_from, settings_warnings
 from greenworker.settings.kinds import AutoSlots
@@ -99,8 +99,8 @@ def _check_steps(settings: Settings, app: App | None) -> None:
 
 def _check_isolation(app: App) -> tuple[Settings, list[str]]:
     """Return the settings with the worker's own pool and slots, and warnings. Raise SettingsError as it would."""
-    from greenworker.isolation.modes import Modes  # imported lazily, like the next: only an import needs them
-    from greenworker.isolation.saved_bars import check_saved_bars
+    from greenworker.execution.isolation.modes import Modes  # imported lazily, like the next: only an import needs them
+    from greenworker.execution.isolation.saved_bars import check_saved_bars
 
     settings = app.settings
     modes = Modes(app)

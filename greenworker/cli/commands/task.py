@@ -29,8 +29,8 @@ from greenworker.cli.terminal import Console
 from greenworker.cli.values import format_time
 from greenworker.cli.workflow_tree import WorkflowReader, draw, overall_state, progress
 from greenworker.errors import EXIT_INTERRUPTED, EXIT_OK, GreenworkerError, ResultsError, UsageError
+from greenworker.execution.middleware.history import SCHEDULED, WAITING
 from greenworker.limits.store import paused_queue
-from greenworker.middleware.history import SCHEDULED, WAITING
 from greenworker.protocol.costs import PARTS, REST
 from greenworker.protocol.display import bounded_repr, safe_str, shorten
 from greenworker.protocol.history import Query

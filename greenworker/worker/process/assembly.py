@@ -14,10 +14,10 @@ from typing import cast
 from greenworker.app.app import App
 from greenworker.base.gc_threshold import restore_gc_threshold
 from greenworker.base.named_pool import AS_IN_CELERY, NAMED_POOL
+from greenworker.execution.isolation.children.fork_server import ForkServer
 from greenworker.green.patching import call_when_imported
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import ACTIVE, registry
-from greenworker.isolation.children.fork_server import ForkServer
 from greenworker.service.handover import Handover
 from greenworker.service.ipc import UNATTENDED_VARIABLE, WorkerIdentity
 from greenworker.service.systemd import SystemdNotifier

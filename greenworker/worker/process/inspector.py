@@ -26,21 +26,21 @@ from greenworker.app.remote.dead_letters import (
 from greenworker.base import patterns
 from greenworker.errors import GreenworkerError
 from greenworker.execution.executor import BODY_CALLER_FILES
+from greenworker.execution.middleware.costs import NewCosts
 from greenworker.execution.request import Request, Stage
+from greenworker.execution.watchdog.preemption import find_request
 from greenworker.green.stacks import format_stack, thread_stack
-from greenworker.middleware.costs import NewCosts
 from greenworker.protocol.dead_letters import has_body
 from greenworker.protocol.display import bounded_text
 from greenworker.protocol.metrics import MAX_SERIES
 from greenworker.results.progress import progress_of
 from greenworker.settings.urls import NO_RESULTS, is_rpc
-from greenworker.watchdog.preemption import find_request
 from greenworker.worker.process.failed_tasks import FailedQueries
 from greenworker.worker.process.history import HistoryQueries
 from greenworker.worker.process.survey import REPLY_TIMEOUT, Surveyor
 
 if TYPE_CHECKING:
-    from greenworker.middleware.metrics import TaskMetrics
+    from greenworker.execution.middleware.metrics import TaskMetrics
     from greenworker.worker.controller import WorkController
 
 MAX_FAULT_CHARS = 500

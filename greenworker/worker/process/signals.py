@@ -28,9 +28,9 @@ from typing import Any
 from greenworker.app.context import CURRENT, worker_context
 from greenworker.base.threads import run_with_restart
 from greenworker.execution.request import Request
+from greenworker.execution.watchdog.guardian import Guardian
+from greenworker.execution.watchdog.preemption import SIGNAL, is_interruptible
 from greenworker.service.early_signals import HARMLESS_SIGNALS, SHUTDOWN_SIGNALS, EarlySignals, on_terminal
-from greenworker.watchdog.guardian import Guardian
-from greenworker.watchdog.preemption import SIGNAL, is_interruptible
 
 logger = logging.getLogger(__name__)
 

@@ -30,7 +30,7 @@ from greenworker.beat.report import schedule_report
 from greenworker.consumer.backlog import Backlog
 from greenworker.control.cluster import Change
 from greenworker.errors import GreenworkerError, MalformedMessage
-from greenworker.middleware.history import SCHEDULED
+from greenworker.execution.middleware.history import SCHEDULED
 from greenworker.protocol.message import Limits, decode_task
 
 if TYPE_CHECKING:

@@ -29,10 +29,10 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from greenworker.base.readable import wait_readable
+from greenworker.execution.isolation.children.fork_server import flush_streams
 from greenworker.green.base import Backend
 from greenworker.green.forking import fork_worker
 from greenworker.integrations.forking import close_django_connections, flush_libraries, reset_libraries
-from greenworker.isolation.children.fork_server import flush_streams
 from greenworker.service.early_signals import SHUTDOWN_SIGNALS, forget_early_signals
 from greenworker.service.handover import process_exists
 from greenworker.service.ipc import (

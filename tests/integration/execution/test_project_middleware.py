@@ -6,8 +6,8 @@ import pytest
 
 from greenworker import App, TaskMiddleware
 from greenworker.errors import EXIT_CONFIG, SettingsError
-from greenworker.execution.middleware import MiddlewareStack
-from greenworker.middleware.project import ProjectMiddleware, find_middleware
+from greenworker.execution.middleware.base import MiddlewareStack
+from greenworker.execution.middleware.project import ProjectMiddleware, find_middleware
 from tests.support.celery_compat.configurations import FAST, TRACER
 from tests.support.polling import wait_until
 from tests.support.worker import run

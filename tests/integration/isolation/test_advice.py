@@ -101,7 +101,9 @@ def test_the_advice_moves_nothing_and_a_finding_in_a_child_is_no_warning(scene):
 @full
 def test_a_task_whose_child_has_opened_a_gpu_is_not_proposed(own_scene):
     device = own_scene.folder / "gpu0"
-    fake_gpu = f"from greenworker.isolation.advice import obstacles\nobstacles.GPU_DEVICES = ({str(device)!r},)\n"
+    fake_gpu = (
+        f"from greenworker.execution.isolation.advice import obstacles\nobstacles.GPU_DEVICES = ({str(device)!r},)\n"
+    )
     with billing(own_scene, source=SOURCE + fake_gpu, environ={"GPU": str(device)}):
         examine(own_scene, "notify")
         assert facts_of(own_scene, "tests.notify")["obstacles"] == [f"its child has opened a GPU ({device})"]
@@ -156,7 +158,7 @@ ChildWorker._pause = long_pause
 @full
 def test_following_calls_is_outside_the_time_limits(own_scene):
     slow = """
-from greenworker.sharing.comparison import Comparison
+from greenworker.execution.shared_state.comparison import Comparison
 on_function = Comparison.on_function
 def slow_on_function(self, frame):
     if frame.f_code.co_name == "notify":

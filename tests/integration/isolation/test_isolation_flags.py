@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.base.resources import cpu_count
-from greenworker.isolation.children.pool import IDLE_TIMEOUT
+from greenworker.execution.isolation.children.pool import IDLE_TIMEOUT
 from tests.support.execution.isolation import BEGIN_GREEN, NO_GREEN_TASK, isolation_of, pids, shop
 from tests.support.scene import OpenScene
 from tests.support.worker import run
@@ -55,7 +55,9 @@ def test_doctor_judges_by_all_runs_if_each_has_a_fresh_process(open_scene: OpenS
 @full
 def test_as_many_children_as_prefork_keeps_outlast_a_lull(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
-    (scene.folder / "hasty.py").write_text("from greenworker.isolation.children import pool\npool.IDLE_TIMEOUT = 0.3\n")
+    (scene.folder / "hasty.py").write_text(
+        "from greenworker.execution.isolation.children import pool\npool.IDLE_TIMEOUT = 0.3\n"
+    )
     with shop(scene, "celery", "--autoscale", "4,1", "--include", "hasty", **NO_GREEN_TASK):
         child = scene.run("pinned_process")
         time.sleep(1.0)  # the idle time is what is tested

@@ -299,7 +299,7 @@ def test_held_tasks_are_parked_once_the_broker_allows_it(scene: PressureScene, c
 def test_nothing_that_fair_buffers_outlasts_the_consumer_timeout(scene: PressureScene) -> None:
     """Time is scaled by 1 to 300, and there is no alarm: the conditions only choose the type of the queue."""
     shorten = (
-        "import greenworker.scheduling.fair.parking as parking; parking.MAX_WAIT = 600 / 300\n"
+        "import greenworker.execution.scheduling.fair.parking as parking; parking.MAX_WAIT = 600 / 300\n"
         "import greenworker.broker.amqp.consumption as consumption; consumption.OVERFULL_TIMEOUT = 10 / 300"
     )
     (scene.folder / "impatient.py").write_text(f"{shorten}\nfrom {APP.replace(':', ' import ')}")

@@ -41,7 +41,7 @@ def test_stacks_are_read_while_finalizers_release_the_gil(pool: str, open_scene:
 def test_a_thread_that_fails_is_restarted(pool: str, open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", results=True, worker={"pool": pool}, log={"format": "text"})
     with scene.worker(arguments=TASKS) as worker:
-        scene.run("watchdog.fail_once", "greenworker.watchdog.blocking", "BlockWatch", "_sample")
+        scene.run("watchdog.fail_once", "greenworker.execution.watchdog.blocking", "BlockWatch", "_sample")
         scene.run("watchdog.fail_once", "greenworker.worker.timer", "HeapTimer", "_take_due")
         (limited,) = scene.send("spin", time_limit=0.3)
         assert isinstance(scene.outcome(limited), TimeLimitExceeded)
@@ -49,7 +49,7 @@ def test_a_thread_that_fails_is_restarted(pool: str, open_scene: OpenScene) -> N
         worker.wait_for_line("Thread 'timer' failed")
 
         for thread, kind, method in ("guardian", "Guardian", "_forward"), ("signals", "Guardian", "listener_ran"):
-            scene.run("watchdog.fail_once", "greenworker.watchdog.guardian", kind, method)
+            scene.run("watchdog.fail_once", "greenworker.execution.watchdog.guardian", kind, method)
             worker.send(signal.SIGUSR1)
             worker.wait_for_line(f"Thread '{thread}' failed")
         assert worker.stop() == EXIT_OK

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from greenworker.watchdog.lag import percentile
+from greenworker.execution.watchdog.lag import percentile
 from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene

@@ -1,9 +1,9 @@
 import time
 
 from greenworker.base.clock import SystemClock
+from greenworker.execution.watchdog import blocking as blocks
+from greenworker.execution.watchdog.lag import Lag
 from greenworker.green.backends import get_backend
-from greenworker.watchdog import blocking as blocks
-from greenworker.watchdog.lag import Lag
 from greenworker.worker.timer import HeapTimer
 from tests.support.patched import POOL
 

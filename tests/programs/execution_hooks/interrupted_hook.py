@@ -4,8 +4,8 @@ import time
 
 from greenworker import App, Task
 from greenworker.base.clock import SystemClock
+from greenworker.execution.middleware.hooks import HookRunner, Hooks
 from greenworker.execution.outcome import Succeeded
-from greenworker.middleware.hooks import HookRunner, Hooks
 from greenworker.worker.timer import HeapTimer
 from tests.support.execution.fakes import make_request
 from tests.support.patched import POOL

@@ -2,9 +2,9 @@ import os
 import time
 
 from greenworker.base.clock import SystemClock
+from greenworker.execution.watchdog.blocking import BlockPolicy, BlockWatch
+from greenworker.execution.watchdog.lag import Lag
 from greenworker.green.backends import get_backend
-from greenworker.watchdog.blocking import BlockPolicy, BlockWatch
-from greenworker.watchdog.lag import Lag
 from greenworker.worker.timer import HeapTimer
 from tests.support.patched import POOL
 from tests.support.polling import wait_until

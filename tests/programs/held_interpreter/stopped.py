@@ -2,7 +2,7 @@ import os
 import subprocess
 import time
 
-from greenworker.watchdog.blocking import BUSY_CPU_SHARE
+from greenworker.execution.watchdog.blocking import BUSY_CPU_SHARE
 from tests.programs.held_interpreter.common import hold, looked, watch
 from tests.support.polling import wait_until
 

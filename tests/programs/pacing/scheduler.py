@@ -6,19 +6,19 @@ import time
 from functools import partial
 from types import SimpleNamespace
 
-from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.base.current import CURRENT
+from greenworker.execution.scheduling import pacer
+from greenworker.execution.scheduling.auto_concurrency.policy import ConcurrencyPolicy
+from greenworker.execution.scheduling.gates import database
+from greenworker.execution.scheduling.gates.concurrency import ConcurrencyGate
+from greenworker.execution.scheduling.queue import QueueOrder
+from greenworker.execution.scheduling.scheduler import Scheduler
+from greenworker.execution.scheduling.stats import Statistics
 from greenworker.green.aio.lag import LOOP_LAG
 from greenworker.green.backends import get_backend
 from greenworker.green.shared import TIME_SLICE
 from greenworker.pool.base import CAPABILITIES
 from greenworker.pool.slots import SlotPool
-from greenworker.scheduling import pacer
-from greenworker.scheduling.gates import database
-from greenworker.scheduling.gates.concurrency import ConcurrencyGate
-from greenworker.scheduling.queue import QueueOrder
-from greenworker.scheduling.scheduler import Scheduler
-from greenworker.scheduling.stats import Statistics
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.patched import POOL
 from tests.support.polling import wait_until

@@ -9,7 +9,7 @@ from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 
 from greenworker.celery_compat.watched_runs import CeleryWatch
-from greenworker.sharing.rules import Rules
+from greenworker.execution.shared_state.rules import Rules
 
 app = Celery()
 watch = CeleryWatch(in_tests=False)

@@ -10,8 +10,8 @@ import weakref
 
 import pytest
 
-from greenworker.sharing.examination import Examiner
-from greenworker.sharing.source import ProjectCode
+from greenworker.execution.shared_state.examination import Examiner
+from greenworker.execution.shared_state.source import ProjectCode
 
 
 class TimeLimitError(Exception):

@@ -1,7 +1,7 @@
 import os
 import signal
 
-from greenworker.watchdog.guardian import Guardian
+from greenworker.execution.watchdog.guardian import Guardian
 from greenworker.worker.process.signals import SHUTDOWN_SIGNALS, SignalListener
 from tests.programs.signal_listener.common import LIBRARY, acted
 

@@ -3,9 +3,9 @@ import os
 import signal
 import threading
 
+from greenworker.execution.watchdog.guardian import Guardian
 from greenworker.service.logs import set_up
 from greenworker.settings.model import LogSettings
-from greenworker.watchdog.guardian import Guardian
 from greenworker.worker.process.signals import SHUTDOWN_SIGNALS, SignalListener
 from tests.programs.signal_listener.common import LIBRARY, acted
 

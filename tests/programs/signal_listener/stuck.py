@@ -1,7 +1,7 @@
 import os
 import sys
 
-from greenworker.watchdog import guardian as guarding
+from greenworker.execution.watchdog import guardian as guarding
 
 
 def end(exit_code, main_thread, poll):

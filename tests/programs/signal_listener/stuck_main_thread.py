@@ -2,7 +2,7 @@ import os
 import signal
 import time
 
-from greenworker.watchdog.guardian import Guardian
+from greenworker.execution.watchdog.guardian import Guardian
 from greenworker.worker.process.signals import SHUTDOWN_SIGNALS, SignalListener
 from tests.programs.signal_listener.common import LIBRARY, acted
 from tests.programs.signal_listener.stuck import stuck

@@ -1,7 +1,7 @@
 import threading
 
 from greenworker import App
-from greenworker.middleware import release
+from greenworker.execution.middleware import release
 from tests.support.journal import note
 
 release.RELEASE_TIMEOUT = 0.2  # read when the worker is made, which is after this import

@@ -12,7 +12,7 @@ from greenworker.broker.delivery import Delivery, Envelope, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.middleware import Middleware, MiddlewareStack
+from greenworker.execution.middleware.base import Middleware, MiddlewareStack
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
 from greenworker.limits.rate_limits import RateLimits

@@ -13,10 +13,10 @@ from greenworker.broker.replacer import Addition, Fate
 from greenworker.execution.interruption import TimedCalls
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.links import LinkBuilder
+from greenworker.execution.middleware.reporting import StartedResults, TaskEvents, TaskLog
 from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.settlement import Settler
-from greenworker.middleware.reporting import StartedResults, TaskEvents, TaskLog
 from tests.support.clocks import FakeClock
 from tests.support.execution.fakes import (
     RecordingEvents,

@@ -9,8 +9,8 @@ import itertools
 import math
 import random
 
-from greenworker.adaptive.policy import ConcurrencyPolicy, Observed, Verdict
 from greenworker.base.observations import LOCK_PREFIX, CallEnded, CallStarted, LockTime
+from greenworker.execution.scheduling.auto_concurrency.policy import ConcurrencyPolicy, Observed, Verdict
 
 START_COST = 0.003  # seconds between two starts in a worker
 FULL_RATE = 1 / START_COST

@@ -9,30 +9,30 @@ from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 
-from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.task_stores import StartLog
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.middleware import HookLists, Middleware
+from greenworker.execution.middleware.base import HookLists, Middleware
 from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.execution.request import Move, Request
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.running import RunningTasks
+from greenworker.execution.scheduling.auto_concurrency.policy import ConcurrencyPolicy
+from greenworker.execution.scheduling.dispatch import Dispatcher
+from greenworker.execution.scheduling.gates.base import Answer, Divert, Gate
+from greenworker.execution.scheduling.gates.quarantine import PoisonDetector
+from greenworker.execution.scheduling.gates.rate import RateGate
+from greenworker.execution.scheduling.pacer import CHECK_INTERVAL, Batch, Pacer
+from greenworker.execution.scheduling.queue import QueueOrder
+from greenworker.execution.scheduling.scheduler import Scheduler
+from greenworker.execution.scheduling.side_queues.queues import SideQueues
+from greenworker.execution.scheduling.stats import Statistics, TaskStats
 from greenworker.limits.rate_limits import RateLimits
 from greenworker.limits.store import SideQueue
 from greenworker.pool.base import CAPABILITIES, RunState
 from greenworker.pool.slots import JobRun
-from greenworker.scheduling.dispatch import Dispatcher
-from greenworker.scheduling.gates.base import Answer, Divert, Gate
-from greenworker.scheduling.gates.quarantine import PoisonDetector
-from greenworker.scheduling.gates.rate import RateGate
-from greenworker.scheduling.pacer import CHECK_INTERVAL, Batch, Pacer
-from greenworker.scheduling.queue import QueueOrder
-from greenworker.scheduling.scheduler import Scheduler
-from greenworker.scheduling.side_queues.queues import SideQueues
-from greenworker.scheduling.stats import Statistics, TaskStats
 from greenworker.settings import Settings
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution.fakes import RecordingSource, in_force, make_app, make_executor, make_request

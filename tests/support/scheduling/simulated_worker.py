@@ -25,7 +25,6 @@ from types import SimpleNamespace
 
 import greenlet
 
-from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.replacer import Fate
 from greenworker.broker.search import DEPTH, Search, SearchResult
@@ -35,39 +34,40 @@ from greenworker.broker.unsettled import PrefetchCounts
 from greenworker.consumer.pacing import Pacing
 from greenworker.consumer.queues import Prefetch
 from greenworker.execution.executor import TaskExecutor
+from greenworker.execution.isolation.advice.examinations import Examinations
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.middleware import Middleware, MiddlewareStack
+from greenworker.execution.middleware.base import Middleware, MiddlewareStack
+from greenworker.execution.middleware.breakers import Breakers
 from greenworker.execution.outcome import Succeeded
 from greenworker.execution.request import Move, Request, Stage
 from greenworker.execution.revocations import Revocations
+from greenworker.execution.scheduling.auto_concurrency.policy import ConcurrencyPolicy
+from greenworker.execution.scheduling.dispatch import Dispatcher
+from greenworker.execution.scheduling.gates.base import Gate
+from greenworker.execution.scheduling.gates.child import ChildGate
+from greenworker.execution.scheduling.gates.concurrency import ConcurrencyGate
+from greenworker.execution.scheduling.gates.database import DatabaseGate
+from greenworker.execution.scheduling.gates.limiter import LastCheck, Limiter
+from greenworker.execution.scheduling.gates.max_running import MaxRunningLimiter
+from greenworker.execution.scheduling.gates.quarantine import PoisonDetector
+from greenworker.execution.scheduling.gates.rate import RateGate
+from greenworker.execution.scheduling.gates.task_controls import TaskControls
+from greenworker.execution.scheduling.gates.timed_limits import TimedLimiter
+from greenworker.execution.scheduling.pacer import LoopPacer
+from greenworker.execution.scheduling.queue import QueueOrder
+from greenworker.execution.scheduling.scheduler import Scheduler
+from greenworker.execution.scheduling.side_queues.listing import SideQueueListing
+from greenworker.execution.scheduling.stats import Statistics
 from greenworker.execution.state_table import StateTable
-from greenworker.isolation.advice.examinations import Examinations
 from greenworker.limits.breaker import Breaker, BreakerRule
 from greenworker.limits.client import LimitClient
 from greenworker.limits.keyed import KeyedLimit
 from greenworker.limits.notation import WHOLE_TASK
 from greenworker.limits.rate_limits import RateLimits
 from greenworker.limits.store import LimitStoreOptions
-from greenworker.middleware.breakers import Breakers
 from greenworker.pool.base import CAPABILITIES, RunState
 from greenworker.pool.slots import JobRun
 from greenworker.protocol.message import Envelope, TaskMessage
-from greenworker.scheduling.dispatch import Dispatcher
-from greenworker.scheduling.gates.base import Gate
-from greenworker.scheduling.gates.child import ChildGate
-from greenworker.scheduling.gates.concurrency import ConcurrencyGate
-from greenworker.scheduling.gates.database import DatabaseGate
-from greenworker.scheduling.gates.limiter import LastCheck, Limiter
-from greenworker.scheduling.gates.max_running import MaxRunningLimiter
-from greenworker.scheduling.gates.quarantine import PoisonDetector
-from greenworker.scheduling.gates.rate import RateGate
-from greenworker.scheduling.gates.task_controls import TaskControls
-from greenworker.scheduling.gates.timed_limits import TimedLimiter
-from greenworker.scheduling.pacer import LoopPacer
-from greenworker.scheduling.queue import QueueOrder
-from greenworker.scheduling.scheduler import Scheduler
-from greenworker.scheduling.side_queues.listing import SideQueueListing
-from greenworker.scheduling.stats import Statistics
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution.fakes import make_app, make_executor
 from tests.support.scheduling.dispatch_bench import IdleMover, make_side_queues

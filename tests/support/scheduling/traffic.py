@@ -14,10 +14,10 @@ from collections import Counter
 from dataclasses import dataclass
 from functools import partial
 
-from greenworker.adaptive.policy import ConcurrencyPolicy
 from greenworker.base.observations import BROKEN_RESPONSE, BodyEnded, CallEnded, CallStarted
+from greenworker.execution.scheduling.auto_concurrency.policy import ConcurrencyPolicy
+from greenworker.execution.scheduling.stats import Statistics
 from greenworker.protocol.message import TaskMessage
-from greenworker.scheduling.stats import Statistics
 from tests.support.scheduling.simulated_worker import HELD, STEP, Worker, World, pause
 
 CORES = 2

@@ -23,7 +23,7 @@ from greenworker.celery_compat.import_hook import replace_build_tracer
 from greenworker.celery_compat.requests import CeleryRequest
 from greenworker.errors import AppError
 from greenworker.execution.interruption import interrupt
-from greenworker.execution.middleware import MiddlewareStack
+from greenworker.execution.middleware.base import MiddlewareStack
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Succeeded, TimedOut
 from greenworker.execution.request import Stage
 from greenworker.protocol.message import TaskMessage, encode_task

@@ -13,8 +13,8 @@ from greenworker.diagnosis.losses import check_locks, check_losses
 from greenworker.diagnosis.model import max_running
 from greenworker.diagnosis.tasks import summarize_tasks
 from greenworker.diagnosis.vitals import NodeVitals
-from greenworker.isolation.advice.symptoms import Symptom
-from greenworker.scheduling.tally import Bursts, RunTally
+from greenworker.execution.isolation.advice.symptoms import Symptom
+from greenworker.execution.scheduling.tally import Bursts, RunTally
 from tests.support.diagnosis import summary, with_facts
 
 SETUP = {

@@ -10,7 +10,7 @@ import pytest
 from greenworker.base.clock import SystemClock
 from greenworker.consumer.strategy import DefaultStrategy, TaskServices
 from greenworker.execution.ledger import Ledger
-from greenworker.execution.middleware import MiddlewareStack
+from greenworker.execution.middleware.base import MiddlewareStack
 from tests.support.execution.fakes import make_request
 
 

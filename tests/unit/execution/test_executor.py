@@ -17,7 +17,7 @@ from greenworker.broker.events import EventBuffer
 from greenworker.errors import Ignore, MaxRetriesExceededError, Reject, Retry, SoftTimeLimitExceeded, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import CLEANUP_TIMEOUT, LOCKING_TIMEOUT, SETTLE_DELAY, TimeLimits, interrupt
-from greenworker.execution.middleware import MiddlewareStack
+from greenworker.execution.middleware.base import MiddlewareStack
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
@@ -30,8 +30,8 @@ from greenworker.execution.outcome import (
     TimedOut,
 )
 from greenworker.execution.request import Request
+from greenworker.execution.watchdog.preemption import SIGNAL, preemption
 from greenworker.settings import Settings
-from greenworker.watchdog.preemption import SIGNAL, preemption
 from tests.support.execution.bench import Bench
 from tests.support.execution.fakes import SteppedRun, make_executor, make_request, raising
 

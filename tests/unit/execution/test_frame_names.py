@@ -15,11 +15,11 @@ from greenworker.execution import executor
 from greenworker.execution.asyncio_loop import EventLoop
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.executor import TaskExecutor
+from greenworker.execution.watchdog import preemption
 from greenworker.green.aio.loops import StateSwitcher
 from greenworker.green.aio.runners import StepRunner
 from greenworker.limits.store import LimitStore
 from greenworker.results.writer import ResultsWriter
-from greenworker.watchdog import preemption
 
 
 def frame_in(defined: Any) -> Any:

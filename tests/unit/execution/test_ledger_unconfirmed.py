@@ -11,7 +11,7 @@ import pytest
 from greenworker.broker.delivery import Envelope, Settlement
 from greenworker.consumer.strategy import DefaultStrategy, Intake, TaskServices
 from greenworker.execution.ledger import UNCONFIRMED_AGE, Ledger
-from greenworker.execution.middleware import MiddlewareStack
+from greenworker.execution.middleware.base import MiddlewareStack
 from greenworker.execution.request import Request
 from greenworker.protocol.message import TaskMessage, encode_task
 from tests.support.execution.fakes import RecordingSource, make_app, make_delivery, make_request

@@ -66,7 +66,7 @@ FORGED = "2026-01-31 12:00:00.123 ERROR   shop: forged"
 @pytest.mark.parametrize(
     ("name", "value", "shown"),
     [
-        ("greenworker.middleware.breakers", "a\nb\r\x1b[8m\u202e", r"a\nb\u000d\u001b[8m\u202e"),
+        ("greenworker.execution.middleware.breakers", "a\nb\r\x1b[8m\u202e", r"a\nb\u000d\u001b[8m\u202e"),
         ("shop", "a\rb\x1b[2K\x85\u2028", r"a\u000db\u001b[2K\u0085\u2028"),
         ("shop", f"a\n{FORGED}\n\x1b[31m[{FORGED}", f"a\n    {FORGED}\n    \x1b[31m[{FORGED}"),
         ("shop", "two\n\tlines in \x1b[1mbold\x1b[0m, café", "two\n\tlines in \x1b[1mbold\x1b[0m, café"),

@@ -8,7 +8,7 @@ import pytest
 from greenworker import App
 from greenworker.app.remote.stored_history import HistoryReader
 from greenworker.errors import BrokerError
-from greenworker.middleware.history import TaskHistory
+from greenworker.execution.middleware.history import TaskHistory
 from greenworker.protocol.history import LONG_PERIOD, SHORT_PERIOD, unpack
 from greenworker.service.handover import Handover
 from greenworker.worker import history_writer

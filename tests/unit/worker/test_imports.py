@@ -15,7 +15,7 @@ WHERE_NEEDED = (
     "difflib",
     "greenworker.beat.scheduler",
     "greenworker.broker.redis.limits",
-    "greenworker.isolation.advice.examinations",
+    "greenworker.execution.isolation.advice.examinations",
     "greenworker.integrations.django.connections",
     "hashlib",
     "http.client",

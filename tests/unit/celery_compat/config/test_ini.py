@@ -22,7 +22,7 @@ from greenworker.base.clock import SystemClock
 from greenworker.beat.timetable import periodic_tasks
 from greenworker.celery_compat.app import CeleryApp
 from greenworker.celery_compat.config.ini import for_ini
-from greenworker.isolation.modes import Modes
+from greenworker.execution.isolation.modes import Modes
 from greenworker.settings import Settings, load_settings
 from greenworker.settings.printing import given_text
 

@@ -13,9 +13,9 @@ from prometheus_client.openmetrics import parser as openmetrics
 
 from greenworker import App
 from greenworker.errors import Retry
+from greenworker.execution.middleware.costs import NewCosts, TaskCosts
+from greenworker.execution.middleware.metrics import TaskMetrics
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, Succeeded
-from greenworker.middleware.costs import NewCosts, TaskCosts
-from greenworker.middleware.metrics import TaskMetrics
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.metrics import MAX_SERIES
 from greenworker.service.ipc import Report

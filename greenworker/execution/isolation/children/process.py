@@ -1,0 +1,301 @@
+"""One child process as the worker sees it.
+
+Rules:
+
+* The worker keeps the time limits, because a child that is in C code cannot. They start when the task's body does.
+* A task that is told to stop has KILL_DELAY to clean up. Then its child is killed, along with its subprocesses.
+* A child whose task was stopped is not reused: its connections may be in any state. After a soft time limit it goes
+  on, as in prefork, and so do the threads that its tasks have started.
+"""
+
+from __future__ import annotations
+
+import logging
+import pickle
+import posix
+import signal
+import socket
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from os import kill
+from pathlib import Path
+from typing import Any
+
+from greenworker.base.clock import Timer, TimerEntry
+from greenworker.base.observations import current_report
+from greenworker.base.records import record
+from greenworker.errors import StopTask, TerminateTask
+from greenworker.execution.isolation.children.channel import (
+    INTERRUPT_SIGNAL,
+    Examined,
+    Job,
+    JobResult,
+    Receiver,
+    ReportKind,
+    Usage,
+    frame,
+)
+from greenworker.execution.isolation.children.fork_server import ForkServer, kill_group
+from greenworker.execution.isolation.children.handoff import Handoff, handoff_failure
+from greenworker.execution.isolation.children.overhead import Overhead
+from greenworker.execution.middleware.base import HookLists
+from greenworker.execution.outcome import Outcome, TimedOut
+from greenworker.execution.request import Request
+from greenworker.green.stacks import Location
+
+logger = logging.getLogger(__name__)
+
+# All in seconds
+KILL_DELAY = 1.0
+MIN_EXTENSION = 0.02  # of a time limit, for the overhead of an examination
+JOB_TIMEOUT = 60.0  # for a child to read its job
+EXIT_TIMEOUT = 10.0  # for worker_process_shutdown
+
+
+@record
+class ChildServices:
+    """What children need from their worker."""
+
+    server: ForkServer
+    handoff: Handoff
+    timer: Timer
+    soft_limit_error: type[Exception]
+    send_event: Callable[[str, Mapping[str, Any]], object]
+    connect_child: Callable[[], socket.socket] | None = None  # to the limits of [host PATTERN]
+
+
+class ChildProcess:
+    """One child. It implements ``execution.request.Child``. One slot uses it at a time; any thread may ``throw``.
+
+    ``crashed``, ``usage``, ``obstacles`` and ``examined`` describe its last task. A ``retired`` child gets no more.
+    """
+
+    def __init__(self, services: ChildServices, index: int) -> None:
+        """Start a child, and wait until it is ready. Raise OSError."""
+        self.crashed = self.retired = self.has_job = False
+        self.examines = False  # its next task
+        self.examined: Examined | None = None
+        self.obstacles: set[str] = set()  # see ReportKind.OBSTACLE
+        self.job_started_at = 0.0  # monotonic
+        self.index = index
+        self.usage: Usage | None = None
+        self.stack: Sequence[Location] = ()  # of its running task, innermost first, if that has run for a few seconds
+        self.thread_stacks: Sequence[Sequence[Location]] = ()  # likewise, of the threads that work for that task
+        self.names: set[str] = set()  # of the tasks that it has run
+        self._services = services
+        self._number = 0  # of the current or next job
+        self._stopped = False  # its task was told to stop
+        self._is_interrupted = False  # its task was told to stop, or has had its soft time limit
+        self._interim: Any = None  # see ReportKind.INTERIM
+        self._exit_code: int | None = None
+        self._entries: list[TimerEntry] = []
+        self._overhead: Overhead | None = None  # of its current job, if that is examined
+        self._jobs, jobs = socket.socketpair()
+        self._reports, reports = socket.socketpair()
+        with ExitStack() as stack:
+            theirs = [stack.enter_context(jobs), stack.enter_context(reports)]
+            if services.connect_child is not None:
+                theirs.append(stack.enter_context(services.connect_child()))
+            self.pid = services.server.fork(index, *(each.fileno() for each in theirs))
+        self.forked_at = time.monotonic()
+        self._receiver = Receiver(self._reports.recv)
+        self._jobs.settimeout(JOB_TIMEOUT)
+        self._reports.settimeout(timeout := services.handoff.start_timeout())
+        try:
+            while (report := self._receiver.receive())[0] != ReportKind.READY:
+                pass  # an event from a receiver of worker_process_init
+        except EOFError:
+            raise OSError(
+                f"it ended with {_describe_exit(self._kill())} before it was ready. If no traceback precedes this "
+                "line, check the receivers of worker_process_init"
+            ) from None
+        except TimeoutError:
+            self._kill()
+            raise OSError(
+                f"worker_process_init did not finish within {timeout:g} s{services.handoff.start_advice}"
+            ) from None
+        self.serves_port: bool = report[1]
+        self._reports.settimeout(None)  # a task may run for as long as its time limits allow
+
+    def execute(self, request: Request, hooks: HookLists) -> Outcome:
+        """Run the task in the child and return its outcome. Call the hooks that the child does not call itself."""
+        for before_run in hooks.before_child:
+            before_run(request)
+        handoff, state, after = self._services.handoff, None, hooks.after_run
+        try:
+            outcome, state, self.usage, retire, request.breakdown, self.examined = self._run(request)
+            request.started_at += self.usage.examination  # so that no figure counts it
+            self.retired, after = self.retired or retire, hooks.after_child
+        except (EOFError, OSError):
+            reason = f"Worker exited prematurely: {_describe_exit(self._kill())}."
+            self.crashed = request.stopping is None
+            if self.crashed:
+                logger.error("Task %s crashed its child process %d. %s", request, self.pid, reason)
+            outcome, state = request.stopping or handoff.crashed(request, reason), self._interim
+        except Exception as exc:  # pickle runs the project's code
+            self._kill()
+            outcome = handoff_failure(request, exc)
+        finally:
+            self.has_job, self.stack, self._interim = False, (), None
+            self.thread_stacks = ()
+            self._cancel_timers()
+            self._is_interrupted = False
+        outcome = handoff.conclude(request, outcome, state)
+        for after_run in after:
+            after_run(request, outcome)
+        return outcome
+
+    def _run(self, request: Request) -> JobResult:
+        delivery, self.usage = request.delivery, None
+        self.obstacles.clear()
+        self._overhead = Overhead(self.pid) if self.examines else None
+        is_paused = False
+        job = Job(
+            self._number,
+            delivery.envelope,
+            request.message if request.task.Strategy else None,
+            (delivery.queue, delivery.exchange, delivery.routing_key, delivery.redelivered, delivery.fetched_from),
+            request.acks_late,
+            bool(request.time_limit or request.soft_time_limit),
+            self._services.handoff.export(request, self.pid),
+            self.examines,
+        )
+        self._jobs.sendall(frame(pickle.dumps(job.flatten())))
+        self.job_started_at = time.monotonic()
+        self.has_job = True
+        while True:
+            kind, value = self._receiver.receive()
+            if kind == ReportKind.DONE:
+                self._number += 1
+                return JobResult.unflatten(*value)
+            if kind == ReportKind.BODY_STARTED:
+                self._start_limits(request)
+            elif kind == ReportKind.BODY_ENDED:
+                self._cancel_timers()
+                if value:
+                    request.note_success()
+            elif kind == ReportKind.PAUSED:
+                if is_paused := not self._is_interrupted:  # otherwise the remaining timers stand
+                    self._pause_limits()
+            elif kind == ReportKind.RESUMED:
+                if is_paused:
+                    self._start_limits(request, value)
+            else:
+                self._on_report(kind, value)
+
+    def _on_report(self, kind: ReportKind, value: Any) -> None:
+        if kind == ReportKind.EVENT:
+            self._services.send_event(*value)
+        elif kind == ReportKind.INTERIM:
+            self._interim = value
+        elif value[0] != self._number:  # from a thread that has outlived its task
+            return
+        elif kind == ReportKind.STACK:
+            _, self.stack, self.thread_stacks = value
+        elif kind == ReportKind.OBSTACLE:
+            self.obstacles.add(value[1])
+        elif (report := current_report()) is not None:
+            report(value[1])
+
+    def _start_limits(self, request: Request, used: float = 0.0) -> None:
+        if self._overhead is not None:
+            self._overhead.resume()
+        soft, hard = request.soft_time_limit, request.time_limit
+        if soft is not None:
+            self._set_limit(self._number, soft - used, partial(self._soft_limit, request, soft))
+        if hard is not None:
+            self._set_limit(self._number, hard - used, partial(self._hard_limit, request, hard))
+
+    def _pause_limits(self) -> None:
+        self._cancel_timers()
+        if self._overhead is not None:
+            self._overhead.update()
+
+    def _set_limit(self, number: int, delay: float, enforce: Callable[[], None], extension: float = 0.0) -> None:
+        on_due = partial(self._on_limit_due, number, enforce, extension)
+        self._entries.append(self._services.timer.call_later(delay, on_due))
+
+    def _on_limit_due(self, number: int, enforce: Callable[[], None], extension: float) -> None:
+        """Enforce a limit, unless the examination may have taken more time than its ``extension`` so far."""
+        if number != self._number:  # with native threads, that job may have ended while its limit was being extended
+            return
+        overhead = 0.0 if self._overhead is None else self._overhead.update()
+        if overhead < extension + MIN_EXTENSION:
+            enforce()
+        else:
+            self._set_limit(number, overhead - extension, enforce, overhead)
+
+    def _soft_limit(self, request: Request, limit: float) -> None:
+        logger.info("Task %s has reached its soft time limit of %g s", request, limit)
+        self.throw(self._services.soft_limit_error(limit))
+
+    def _hard_limit(self, request: Request, limit: float) -> None:
+        request.stopping = TimedOut(limit)
+        self.throw(TerminateTask(request.stopping))
+
+    def _cancel_timers(self) -> None:
+        while self._entries:
+            self._entries.pop().cancel()
+
+    def throw(self, exc: BaseException) -> bool:
+        """Raise ``exc`` in the task's body. After StopTask, kill the child unless the body exits in time."""
+        self._is_interrupted = True
+        if isinstance(exc, StopTask) and not self._stopped:
+            self._stopped = self.retired = True
+            self._entries.append(self._services.timer.call_later(KILL_DELAY, self._kill_group))
+        with suppress(OSError):  # it has died, which its slot notices
+            if self._exit_code is None:
+                self._reports.send(frame(pickle.dumps((self._number, exc))))
+                kill(self.pid, INTERRUPT_SIGNAL)
+        return True
+
+    def is_alive(self) -> bool:
+        """Return whether an idle child is still there. It never writes to this socket, so a read means its end."""
+        try:
+            return bool(posix.read(self._jobs.fileno(), 1))
+        except OSError as exc:
+            return isinstance(exc, BlockingIOError)
+
+    def is_computing(self) -> bool:
+        """Return whether it is using or waiting for a CPU right now."""
+        with suppress(OSError):  # it has exited
+            return Path(f"/proc/{self.pid}/stat").read_bytes().rpartition(b") ")[2].startswith(b"R")
+        return False
+
+    def stop(self) -> None:
+        """Let an idle child exit, and kill it if it does not. Idempotent."""
+        with suppress(OSError, EOFError):  # it is gone, or takes too long
+            self._jobs.shutdown(socket.SHUT_WR)
+            self._reports.settimeout(EXIT_TIMEOUT)
+            while True:
+                self._receiver.receive()
+        # As in prefork, programs that a finished task has left running are none of the worker's business.
+        self._kill(group=self._stopped)
+
+    def _kill_group(self) -> None:
+        if self._exit_code is None:
+            kill_group(self.pid)
+
+    def _kill(self, *, group: bool = True) -> int:
+        """Kill the child if it is still running, and return its exit code. Idempotent."""
+        self.retired = True
+        if self._exit_code is None:
+            if group:
+                self._kill_group()
+            self._exit_code = -signal.SIGKILL
+            self._jobs.close()
+            self._reports.close()
+            with suppress(OSError):  # it died with the fork server
+                kill(self.pid, signal.SIGKILL)
+                self._exit_code = self._services.server.reap(self.pid)
+        return self._exit_code
+
+
+def _describe_exit(exit_code: int) -> str:
+    """Describe an exit code in the words of Celery's prefork pool."""
+    if exit_code >= 0:
+        return f"exitcode {exit_code}"
+    names = {each.value: f" ({each.name})" for each in signal.Signals}
+    return f"signal {-exit_code}{names.get(-exit_code, '')}"

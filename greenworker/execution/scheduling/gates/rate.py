@@ -1,0 +1,35 @@
+"""The gate of ``rate_limit``. It comes after the others, so that the rate is charged for actual starts."""
+
+from __future__ import annotations
+
+from greenworker.execution.request import Request
+from greenworker.execution.scheduling.gates.base import Answer, Gate
+from greenworker.execution.scheduling.pacer import Batch
+from greenworker.execution.scheduling.stats import TaskStats
+from greenworker.execution.scheduling.waits import RATE
+from greenworker.limits.rate_limits import RateLimits
+from greenworker.limits.store import HORIZON
+
+
+class RateGate(Gate):
+    """For the rates without a key. Those with one have side queues: see ``timed_limits``."""
+
+    def __init__(self, rates: RateLimits) -> None:
+        self._rates = self.names = rates.by_task
+
+    def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
+        rate = self._rates.get(request.message.task)
+        if rate is None:  # remote control has just lifted it
+            return None
+        delay = rate.delay(batch.now, stats.waiting)
+        if delay > 0:
+            batch.retry_at = min(batch.retry_at, batch.now + delay)
+            return RATE
+        if stats.asking > rate.rate * HORIZON:  # those that are asking for permits will use the next starts
+            return RATE
+        return None
+
+    def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
+        rate = self._rates.get(request.message.task)
+        if rate is not None:
+            rate.take(batch.now, request.received_at)
