@@ -11,7 +11,7 @@ from benchmarks.session import Session
 from benchmarks.stand import Stand
 from benchmarks.trial import Figures, Trial
 from greenworker import App
-from greenworker.limits.store import all_side_queues
+from greenworker.broker.limits.store import all_side_queues
 
 SLOTS = 50
 SECONDS = 0.2  # of each task

@@ -42,8 +42,8 @@ RABBITMQ = pytest.StashKey[RabbitMQ]()  # the shared one, once it has started
 # The unit tests that start an interpreter for each case, and so are not in the fast tier
 NOT_FAST = (
     *("cli/commands/test_config", "cli/test_output", "execution/test_coroutines", "green/", "pool/test_slots"),
-    *("pool/test_throws", "scripts/", "settings/test_reference", "supervisor/test_supervisor", "testing/", "watchdog/"),
-    "worker/process/test_signals",
+    *("pool/test_throws", "scripts/", "settings/test_reference", "supervisor/test_supervisor", "testing/"),
+    *("execution/watchdog/", "worker/process/test_signals"),
     *("app/test_types", "integrations/test_catalog"),  # these need more than the group test-fast
 )
 

@@ -18,9 +18,9 @@ from typing import Any
 from greenworker.app.client import Client
 from greenworker.app.context import TaskContext
 from greenworker.app.send import on_commit, outages
+from greenworker.broker.results.groups import GroupStore
 from greenworker.errors import AppError, EncodeError, ResultsAwayError, ResultsError, StateFolderError, StopTask
 from greenworker.protocol.serialization import JSON, decode, encode
-from greenworker.results.groups import GroupStore
 from greenworker.settings.secrets import mask
 from greenworker.settings.urls import NO_RESULTS
 

@@ -43,16 +43,16 @@ from greenworker.app.typed.calls import dump_call, dump_signatures
 from greenworker.app.typed.hints import with_header
 from greenworker.base.clock import Clock, SystemClock
 from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.limits.store import LimitStore
 from greenworker.broker.publisher import Outgoing, Publisher
+from greenworker.broker.results.groups import GroupStore
+from greenworker.broker.results.store import ResultReader, ResultStore
+from greenworker.broker.results.watcher import ResultWatcher
 from greenworker.errors import BrokerError, Retry
-from greenworker.limits.store import LimitStore
 from greenworker.protocol.claims import CLAIM_HEADER
 from greenworker.protocol.debounce import CALLED_BY
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, check_headers, decode_task, encode_task
 from greenworker.protocol.signing import sign
-from greenworker.results.groups import GroupStore
-from greenworker.results.store import ResultReader, ResultStore
-from greenworker.results.watcher import ResultWatcher
 from greenworker.settings.fallback import fallback_warning
 from greenworker.settings.ini import CONFIG_VARIABLE, base_of, config_path, config_paths, is_drop_in
 from greenworker.settings.load import load_settings

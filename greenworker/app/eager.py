@@ -24,11 +24,11 @@ from greenworker.app.retries import deciding_exception, retry_message
 from greenworker.app.signature import Signature
 from greenworker.app.task import Task
 from greenworker.app.workflow import CHAIN, CHORD, Node
+from greenworker.broker.results.record import unstorable
 from greenworker.errors import ChordError, EncodeError, Ignore, Reject, Retry
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.results import FAILURE, IGNORED, PENDING, REJECTED, RETRY, SUCCESS, ResultMeta
 from greenworker.protocol.tracebacks import traceback_text
-from greenworker.results.record import unstorable
 from greenworker.signals import task_failure, task_postrun, task_prerun, task_retry, task_success
 
 

@@ -1,7 +1,7 @@
 """Task hooks: the methods of a task class that are called before and after each run, and their order.
 
-A worker calls them in the task's slot and context (execution/middleware/hooks.py); an eager run calls them in the caller's. Each
-class lists the hooks that it overrides in ``hooks``, so tasks without hooks cost nothing.
+A worker calls them in the task's slot and context (execution/middleware/hooks.py); an eager run calls them in the
+caller's. Each class lists the hooks that it overrides in ``hooks``, so tasks without hooks cost nothing.
 """
 
 from __future__ import annotations

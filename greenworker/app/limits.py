@@ -11,11 +11,10 @@ from greenworker.app.options import HasSettings
 from greenworker.app.send.routes import find_pattern
 from greenworker.base.records import record
 from greenworker.base.units import parse_duration
-from greenworker.errors import SettingsError
-from greenworker.limits.breaker import MAX_PAUSE, BreakerRule
-from greenworker.limits.fair import Fairness
-from greenworker.limits.keyed import KeyedLimit
-from greenworker.limits.notation import (
+from greenworker.broker.limits.breaker import MAX_PAUSE, BreakerRule
+from greenworker.broker.limits.fair import Fairness
+from greenworker.broker.limits.keyed import KeyedLimit
+from greenworker.broker.limits.notation import (
     LimitKey,
     MaxRunning,
     Unique,
@@ -26,11 +25,12 @@ from greenworker.limits.notation import (
     parse_unique,
     split_key,
 )
+from greenworker.errors import SettingsError
 from greenworker.settings.model import Settings
 from greenworker.settings.named import LimitSettings
 
 if TYPE_CHECKING:
-    from greenworker.limits.debounce import Debounce
+    from greenworker.broker.limits.debounce import Debounce
 
 BUILTIN_PREFIX = "celery."  # of the tasks that Celery itself defines
 OPTIONS = ("rate_limit", "rate_scope", "max_running", "running_scope", "unique", "debounce", "debounce_max_wait")
@@ -112,7 +112,7 @@ def read_limits(where: str, given: Mapping[str, Any], function: Callable[..., An
 def _read_debounce(where: str, given: Mapping[str, Any], function: Callable[..., Any]) -> Debounce | None:
     if given["debounce"] is None and given["debounce_max_wait"] is None:
         return None
-    from greenworker.limits.debounce import parse_debounce  # imported lazily: most projects have no such task
+    from greenworker.broker.limits.debounce import parse_debounce  # imported lazily: most projects have no such task
 
     debounce = parse_debounce(where, given["debounce"], given["debounce_max_wait"], function)
     if debounce is not None and given["unique"] is not None:

@@ -1,4 +1,4 @@
-"""Periodic tasks: named calls with a schedule. They are defined here and sent by greenworker/beat."""
+"""Periodic tasks: named calls with a schedule. They are defined here and sent by greenworker/worker/beat."""
 
 from __future__ import annotations
 

@@ -17,11 +17,11 @@ from greenworker.app.remote.control import Control
 from greenworker.app.typed.calls import typed_call_of
 from greenworker.base.observations import report_result_wait
 from greenworker.base.records import record
+from greenworker.broker.results.groups import GroupStore
+from greenworker.broker.results.store import ResultReader, is_final
+from greenworker.broker.results.watcher import MAX_SINGLE_WAIT, OUTAGE_RETRY_DELAY, OUTAGE_TIMEOUT, afollow, follow
 from greenworker.errors import ResultsAwayError, ResultsError, ResultTimeoutError, TaskFailedError
 from greenworker.protocol.results import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, ResultMeta, encode_meta
-from greenworker.results.groups import GroupStore
-from greenworker.results.store import ResultReader, is_final
-from greenworker.results.watcher import MAX_SINGLE_WAIT, OUTAGE_RETRY_DELAY, OUTAGE_TIMEOUT, afollow, follow
 
 PROPAGATE_STATES = frozenset({FAILURE, REVOKED})
 

@@ -24,14 +24,14 @@ from greenworker.broker.driver import Driver
 from greenworker.broker.drivers import driver_class_for, make_driver
 from greenworker.broker.failed_tasks import FailedStore
 from greenworker.broker.history import HistoryStore
+from greenworker.broker.limits.store import LimitStore, LimitStoreOptions
 from greenworker.broker.publisher import Publisher, PublisherOptions
+from greenworker.broker.results.store import NullResults, ResultsOptions, ResultStore
+from greenworker.broker.results.watcher import ResultWatcher
 from greenworker.broker.task_stores import CONTROL_STATE, RevokeStore, StartLog
 from greenworker.errors import AppError, BrokerError, SettingsError
-from greenworker.limits.store import LimitStore, LimitStoreOptions
 from greenworker.protocol.control_state import PersistedCommand, latest_commands
 from greenworker.protocol.results import ResultMeta
-from greenworker.results.store import NullResults, ResultsOptions, ResultStore
-from greenworker.results.watcher import ResultWatcher
 from greenworker.settings.kinds import ValueKind
 from greenworker.settings.load import load_settings
 from greenworker.settings.model import Settings

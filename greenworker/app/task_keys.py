@@ -9,7 +9,7 @@ from uuid import UUID
 from kombu.utils.json import dumps, loads
 
 from greenworker.app.limits import LimitedTask, limits_of
-from greenworker.limits.notation import LimitKey
+from greenworker.broker.limits.notation import LimitKey
 from greenworker.protocol.display import shorten
 from greenworker.protocol.message import TaskMessage
 

@@ -22,8 +22,8 @@ from greenworker.app.send.routes import find_pattern
 from greenworker.app.services import limit_store, no_limit_store
 from greenworker.app.task import Task
 from greenworker.base.units import format_duration
+from greenworker.broker.limits.notation import parse_fair
 from greenworker.errors import SettingsError
-from greenworker.limits.notation import parse_fair
 from greenworker.settings.model import Settings
 from greenworker.settings.named import TaskPatternSettings
 

@@ -1,6 +1,6 @@
 """Beat's state on the broker: the leader lease, whose holder sends the periodic tasks, and each task's progress.
 
-All nodes of an app share this state. Nodes with different periodic tasks use different leases (beat/leases.py).
+All nodes of an app share this state. Nodes with different periodic tasks use different leases (worker/beat/leases.py).
 
 With native drivers, publishing a task's messages and storing its progress is one atomic step, so no run is skipped or
 duplicated when a node dies. The one exception: if RabbitMQ itself dies during that step, a message may be sent twice.

@@ -25,14 +25,14 @@ if TYPE_CHECKING:
     from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
     from greenworker.broker.failed_tasks import FailedStore
     from greenworker.broker.history import HistoryStore
+    from greenworker.broker.limits.store import LimitStore, LimitStoreOptions, SideQueueIndex
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Outgoing, Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
+    from greenworker.broker.results.store import ResultsOptions, ResultStore
     from greenworker.broker.source import Source, SourceOptions
     from greenworker.broker.task_stores import RevokeStore, StartLog
     from greenworker.green.base import LoopWaiter
-    from greenworker.limits.store import LimitStore, LimitStoreOptions, SideQueueIndex
-    from greenworker.results.store import ResultsOptions, ResultStore
 
 
 @record

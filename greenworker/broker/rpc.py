@@ -30,10 +30,17 @@ from greenworker.base.threads import LoopThread
 from greenworker.broker.delivery import Envelope
 from greenworker.broker.driver import Driver
 from greenworker.broker.publisher import Outgoing, Publisher
+from greenworker.broker.results.record import Record, RefusedRecordError
+from greenworker.broker.results.store import (
+    BufferedResults,
+    Document,
+    OnAnnouncement,
+    ResultsOptions,
+    is_final,
+    require_final,
+)
 from greenworker.errors import BrokerError, PublishError, ResultsError
 from greenworker.protocol.results import READY_STATES, SUCCESS, ResultMeta
-from greenworker.results.record import Record, RefusedRecordError
-from greenworker.results.store import BufferedResults, Document, OnAnnouncement, ResultsOptions, is_final, require_final
 from greenworker.settings.secrets import mask
 
 logger = logging.getLogger(__name__)
@@ -53,7 +60,7 @@ OnReply = Callable[[str, bytes | str, str, str], None]  # task id, document, con
 
 
 class RpcResults(BufferedResults):
-    """The ResultStore (results/store.py) for ``rpc://``."""
+    """The ResultStore (broker/results/store.py) for ``rpc://``."""
 
     def __init__(self, broker: Driver, publisher: Callable[[], Publisher], options: ResultsOptions) -> None:
         """``publisher`` returns the publisher for ``broker``, opening it if necessary."""

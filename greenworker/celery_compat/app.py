@@ -18,6 +18,7 @@ from celery.app.trace import setup_worker_optimizations
 
 from greenworker.app.periodic import PeriodicTask
 from greenworker.base.node_names import node_name
+from greenworker.broker.results.store import NullResults
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.config.queues import project_queues, with_alias, with_node_name
 from greenworker.celery_compat.config.settings import apply_overrides, with_project
@@ -34,7 +35,6 @@ from greenworker.celery_compat.tasks import wrap_task
 from greenworker.celery_compat.time_limits import ignore_time_limits
 from greenworker.celery_compat.versions import reason_for_fallback
 from greenworker.integrations.apm import connect_new_relic
-from greenworker.results.store import NullResults
 from greenworker.service.template_link import ParentDuties, TemplateLink
 from greenworker.settings.model import Settings
 from greenworker.settings.named import PeriodicSettings

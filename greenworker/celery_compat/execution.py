@@ -27,6 +27,8 @@ from celery.app.task import Context
 
 from greenworker.app.context import CURRENT
 from greenworker.broker.delivery import Delivery
+from greenworker.broker.results.record import Record
+from greenworker.broker.results.store import BufferedResults
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.fast_path import FastTracer, count_accepted
 from greenworker.celery_compat.handoff import CeleryHandoff
@@ -60,8 +62,6 @@ from greenworker.pool.base import Run
 from greenworker.protocol.dead_letters import UNKNOWN
 from greenworker.protocol.message import TaskMessage, embed
 from greenworker.protocol.results import FAILURE, REVOKED
-from greenworker.results.record import Record
-from greenworker.results.store import BufferedResults
 from greenworker.service.logs import log_routine_line
 from greenworker.worker.engine import Engine
 

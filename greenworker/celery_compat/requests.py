@@ -38,9 +38,9 @@ from greenworker.protocol.message import Envelope, TaskMessage, as_sent, embed, 
 from greenworker.protocol.waiting import WAITING_SINCE
 
 if TYPE_CHECKING:
+    from greenworker.broker.results.record import Record
     from greenworker.execution.executor import StartLimits
     from greenworker.execution.links import Link
-    from greenworker.results.record import Record
 
 BEFORE_NEXT_STEP: ContextVar[CeleryRequest | None] = ContextVar("before_next_step", default=None)
 """While the next step of a chain is being sent: the request whose settler is to publish it."""

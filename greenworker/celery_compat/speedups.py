@@ -29,7 +29,8 @@ def speed_up_settings(celery: Any) -> None:
 def bypass_django_fixup() -> None:
     """Disconnect the per-task receivers of Celery's Django fixup, which cost a fifth of an empty task.
 
-    They close connections and caches. ``execution/middleware/release`` does the same, and only after tasks that have opened one.
+    They close connections and caches. ``execution/middleware/release`` does the same, and only after tasks that have
+    opened one.
     """
     fixups: Any = sys.modules.get("celery.fixups.django")
     if fixups is None or not uses_django():

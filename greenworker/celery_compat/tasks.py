@@ -16,6 +16,7 @@ from kombu.utils.imports import symbol_by_name
 from greenworker.app.context import CURRENT
 from greenworker.app.limits import own_options, read_limits
 from greenworker.app.services import limit_store, no_limit_store
+from greenworker.broker.limits.notation import parse_rate
 from greenworker.celery_compat.batches import StrategyPool, prepare_batches
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.fast_path import HOOKS
@@ -29,7 +30,6 @@ from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws, roll_back_stopped
 from greenworker.execution.middleware.hooks import before_start_timed_out
 from greenworker.green.rollback import DeadlockError
-from greenworker.limits.notation import parse_rate
 from greenworker.settings.named import ISOLATIONS
 from greenworker.worker.timer import UserCall
 

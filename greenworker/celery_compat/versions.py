@@ -1,4 +1,4 @@
-"""Checks the installed Celery against the versions and the private names in ``catalog/celery``.
+"""Checks the installed Celery against the versions and the private names in ``base/catalog/celery``.
 
 This module is imported before the rest of the package, so it must load with any version of Celery.
 """
@@ -11,8 +11,8 @@ from contextlib import contextmanager
 
 import celery
 
-from greenworker.catalog import guard
-from greenworker.catalog.celery import CELERY
+from greenworker.base.catalog import guard
+from greenworker.base.catalog.celery import CELERY
 from greenworker.errors import AppError
 
 OLDEST = guard.parse_version(CELERY.oldest)

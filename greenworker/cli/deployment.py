@@ -15,8 +15,8 @@ from greenworker.app.remote.survey import Survey, find_other_queues, survey
 from greenworker.base import units
 from greenworker.cli.project import SHOWN
 from greenworker.cli.values import duration
-from greenworker.diagnosis.model import listing
-from greenworker.diagnosis.queues import check_other_queues
+from greenworker.control.diagnosis.model import listing
+from greenworker.control.diagnosis.queues import check_other_queues
 from greenworker.errors import ResultsError
 from greenworker.settings.command_line import add_arguments
 from greenworker.settings.secrets import mask

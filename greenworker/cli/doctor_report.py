@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Sequence
 
 from greenworker.cli.terminal import Console, Group, Table, Text, multiline
-from greenworker.diagnosis.costs import BUSY_RUNS
-from greenworker.diagnosis.model import OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
-from greenworker.diagnosis.tasks import TaskSummary, not_examined
+from greenworker.control.diagnosis.costs import BUSY_RUNS
+from greenworker.control.diagnosis.model import OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
+from greenworker.control.diagnosis.tasks import TaskSummary, not_examined
 from greenworker.execution.shared_state.hazards import EXAMINED_RUNS
 from greenworker.settings.named import GREEN, PROCESS
 

@@ -19,10 +19,10 @@ from typing import NamedTuple
 
 from greenworker.base import patterns
 from greenworker.cli.output import one_line
-from greenworker.diagnosis.facts import Limit, Setup
-from greenworker.diagnosis.losses import NOTABLE_SHARE
-from greenworker.diagnosis.model import Deployment, Finding, max_running, section_for
-from greenworker.diagnosis.tasks import TaskSummary, known_to_share
+from greenworker.control.diagnosis.facts import Limit, Setup
+from greenworker.control.diagnosis.losses import NOTABLE_SHARE
+from greenworker.control.diagnosis.model import Deployment, Finding, max_running, section_for
+from greenworker.control.diagnosis.tasks import TaskSummary, known_to_share
 from greenworker.settings.ini import OWN_DROP_INS, SERVICE_DIRECTORY
 from greenworker.settings.named import GREEN, PROCESS, split_host
 from greenworker.settings.table import ROW_BY_NAME

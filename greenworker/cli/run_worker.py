@@ -70,7 +70,7 @@ from greenworker.settings.model import SettingsWarning
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.settings.state import check_broker_directory, for_current_user
 from greenworker.worker.autoreload import RELOAD_POLL_INTERVAL, watch_tree
-from greenworker.worker.beat_check import check_beat_later
+from greenworker.worker.beat.check import check_beat_later
 from greenworker.worker.controller import WorkController
 from greenworker.worker.failure_keeper import describe_keeping
 from greenworker.worker.hub import reason_for_no_hub

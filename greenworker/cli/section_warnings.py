@@ -11,9 +11,9 @@ from greenworker.app.app import App
 from greenworker.app.send.routes import find_pattern
 from greenworker.base import patterns
 from greenworker.base.introspection import signature_of
-from greenworker.beat.timetable import TYPO_SIMILARITY
 from greenworker.cli.django_project import uses_django_tasks
 from greenworker.cli.project import find_app_name
+from greenworker.worker.beat.timetable import TYPO_SIMILARITY
 
 INHERITED = ("fair",)  # the keys that a more specific section does not hide
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from greenworker.base.records import record
 from greenworker.cli.users import find_group
-from greenworker.diagnosis.model import OK, PROBLEM, WARNING, Finding, listing
+from greenworker.control.diagnosis.model import OK, PROBLEM, WARNING, Finding, listing
 from greenworker.errors import GreenworkerError
 from greenworker.settings.environment_file import without_variables
 from greenworker.settings.ini import CONFIG_VARIABLE, SERVICE_DIRECTORY

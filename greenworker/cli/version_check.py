@@ -5,10 +5,10 @@ from __future__ import annotations
 import sys
 import warnings
 
-from greenworker.catalog import guard
-from greenworker.catalog.brokers import REQUIRED_BY_DRIVER
-from greenworker.catalog.integrations import INTEGRATIONS
-from greenworker.catalog.rows import Kind
+from greenworker.base.catalog import guard
+from greenworker.base.catalog.brokers import REQUIRED_BY_DRIVER
+from greenworker.base.catalog.integrations import INTEGRATIONS
+from greenworker.base.catalog.rows import Kind
 from greenworker.green.patching import GREEN_POOLS
 from greenworker.integrations.registry import registry
 from greenworker.settings import Settings

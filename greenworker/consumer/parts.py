@@ -13,6 +13,7 @@ from greenworker.base.records import record
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.events import EventDispatcher
 from greenworker.broker.publisher import Publisher
+from greenworker.broker.results.store import PendingResults
 from greenworker.consumer.queues import QueueChanges
 from greenworker.consumer.strategy import TaskServices
 from greenworker.control.node import Worker
@@ -27,7 +28,6 @@ from greenworker.execution.watchdog.loop_monitor import LoopWatch
 from greenworker.green.base import LoopWaiter
 from greenworker.pool.base import Pool
 from greenworker.pool.size import PoolSize
-from greenworker.results.store import PendingResults
 from greenworker.service.handover import Handover
 from greenworker.settings import Settings
 

@@ -15,9 +15,9 @@ Invariants:
 
 The prefetch is the number of unsettled messages this worker may hold: the number of slots times ``[worker]
 prefetch_multiplier``, or less if it is paced (consumer/pacing), plus headroom for messages that need no slot (deferred
-tasks, and messages being moved to another queue), and the look-ahead (execution/scheduling/look_ahead). Without the headroom,
-those would block other deliveries. The prefetch changes in a few large steps, because on quorum queues every change
-requires a new consumer.
+tasks, and messages being moved to another queue), and the look-ahead (execution/scheduling/look_ahead). Without the
+headroom, those would block other deliveries. The prefetch changes in a few large steps, because on quorum queues every
+change requires a new consumer.
 
 The total size of prefetched messages is limited too. The limit is lower while the worker holds tasks that may have been
 running when a process crashed, because their size may have caused the crash. It is also lower until the first task has
@@ -275,7 +275,7 @@ class Prefetch:
         return self._bytes
 
     def apply_bytes(self, source: Source, crash_count: int) -> None:
-        """Update the byte limit once tasks have started. For ``crash_count``, see execution/scheduling/gates/quarantine."""
+        """Update the byte limit once tasks have started. For ``crash_count``, see scheduling/gates/quarantine."""
         self._tasks_started = True
         size = max(1, self._max_bytes // CAUTION_FACTOR ** min(crash_count, 8))
         if size != self._bytes:

@@ -1,6 +1,7 @@
 """Answers pings and sends heartbeat events from a native thread while a task blocks the event loop.
 
-The thread has its own connection, so the listener still gets every command. The rules of execution/watchdog/blocking.py apply.
+The thread has its own connection, so the listener still gets every command. The rules of execution/watchdog/blocking.py
+apply.
 """
 
 import logging

@@ -54,7 +54,8 @@ class TaskServices:
 
     ``set_aside`` is called for each message before it is decoded, and returns True if it has diverted a message that
     may not run yet. It is None if no task has a limit that needs it. For ``crash_count``, see
-    execution/scheduling/gates/quarantine. For ``paused`` and ``set_aside_paused``, see execution/scheduling/gates/task_controls.
+    execution/scheduling/gates/quarantine. For ``paused`` and ``set_aside_paused``, see
+    execution/scheduling/gates/task_controls.
     """
 
     ledger: Ledger

@@ -1,8 +1,9 @@
 """The ``throttle`` agent: shrinks the pool while the event loop lags or memory is low, and grows it back afterwards.
 
 The loop can lag because it has too many tasks or because a single task blocks it, and fewer slots only help in the
-first case. The fraction of late lag samples (execution/watchdog/lag) distinguishes the two: samples are taken at regular
-intervals, so it equals the fraction of time that the loop is busy. Lag only shrinks the pool if that is at least 90%.
+first case. The fraction of late lag samples (execution/watchdog/lag) distinguishes the two: samples are taken at
+regular intervals, so it equals the fraction of time that the loop is busy. Lag only shrinks the pool if that is at
+least 90%.
 """
 
 from __future__ import annotations

@@ -15,14 +15,14 @@ from pathlib import Path
 
 from greenworker.app.limits import limits_of
 from greenworker.app.send.routes import find_pattern
+from greenworker.base.catalog import guard
+from greenworker.base.catalog.integrations import INTEGRATIONS
 from greenworker.base.resources import cpu_count
-from greenworker.catalog import guard
-from greenworker.catalog.integrations import INTEGRATIONS
+from greenworker.control.diagnosis.facts import ErrorGroup, Limit, MaxRunning, NodeFacts, Setup, Tally, TaskFacts
+from greenworker.control.diagnosis.wire import read
 from greenworker.control.node import Node
-from greenworker.diagnosis.facts import ErrorGroup, Limit, MaxRunning, NodeFacts, Setup, Tally, TaskFacts
-from greenworker.diagnosis.wire import read
-from greenworker.execution.scheduling.auto_concurrency.fixed_limits import FIXED_SHARE
-from greenworker.execution.scheduling.auto_concurrency.task_state import TaskState
+from greenworker.execution.auto_concurrency.fixed_limits import FIXED_SHARE
+from greenworker.execution.auto_concurrency.task_state import TaskState
 from greenworker.green.patching import GREEN_POOLS, blocking_drivers
 from greenworker.green.stacks import IMPORTING
 from greenworker.integrations.django.release import uses_django

@@ -1,6 +1,7 @@
 """Finds the task names that mostly wait and that a default holds back, and logs each of them once.
 
-Rule: this costs a task nothing. It samples what the scheduler knows anyway. ``diagnosis/holds`` has the wording.
+Rule: this costs a task nothing. It samples what the scheduler knows anyway. ``control/diagnosis/holds`` has the
+wording.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from dataclasses import dataclass
 
 from greenworker.base.clock import Timer
 from greenworker.control.checkup import deployment_flags
+from greenworker.control.diagnosis.costs import runs_at_once, summarize_costs
+from greenworker.control.diagnosis.facts import TaskFacts
+from greenworker.control.diagnosis.holds import CHILD_COUNT, DOCTOR, IN_CHILDREN, ONE_AT_A_TIME, SLOTS, describe_hold
+from greenworker.control.diagnosis.vitals import Hold
 from greenworker.control.node import IsolationView, Node
-from greenworker.diagnosis.costs import runs_at_once, summarize_costs
-from greenworker.diagnosis.facts import TaskFacts
-from greenworker.diagnosis.holds import CHILD_COUNT, DOCTOR, IN_CHILDREN, ONE_AT_A_TIME, SLOTS, describe_hold
-from greenworker.diagnosis.vitals import Hold
 from greenworker.execution.scheduling import waits
 from greenworker.execution.scheduling.stats import TaskStats
 from greenworker.settings.baseline import has_default_concurrency, may_run_green

@@ -8,9 +8,9 @@ import time
 from collections.abc import Mapping
 
 from greenworker.app.task import Task
+from greenworker.control.diagnosis.stuck import describe_long_run
+from greenworker.control.diagnosis.vitals import LongRun
 from greenworker.control.node import Node
-from greenworker.diagnosis.stuck import describe_long_run
-from greenworker.diagnosis.vitals import LongRun
 from greenworker.execution.request import Stage
 from greenworker.settings.shutdown import unattended_timeouts
 

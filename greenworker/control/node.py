@@ -13,8 +13,8 @@ from greenworker.app.app import App
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.events import EventDispatcher
 from greenworker.control.cluster import Cluster
-from greenworker.diagnosis.facts import TaskFacts
-from greenworker.diagnosis.vitals import StateFinding
+from greenworker.control.diagnosis.facts import TaskFacts
+from greenworker.control.diagnosis.vitals import StateFinding
 from greenworker.execution.isolation.modes import Modes
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.limit_overrides import TaskLimits

@@ -23,12 +23,12 @@ import greenworker
 from greenworker.app.services import driver_for, limit_store, publisher_options
 from greenworker.base.clock import Timer
 from greenworker.base.resources import cpu_count, resident_bytes
+from greenworker.control.diagnosis.memory import MemorySample, find_leak
+from greenworker.control.diagnosis.stuck import STUCK_AFTER
+from greenworker.control.diagnosis.vitals import LOST_PERIOD, Run
 from greenworker.control.holds import Holds
 from greenworker.control.long_runs import LongRuns
 from greenworker.control.node import IsolationView, Node
-from greenworker.diagnosis.memory import MemorySample, find_leak
-from greenworker.diagnosis.stuck import STUCK_AFTER
-from greenworker.diagnosis.vitals import LOST_PERIOD, Run
 from greenworker.errors import GreenworkerError
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.watchdog.loop_monitor import locations
@@ -196,7 +196,7 @@ class Vitals:
         return {name for name in self.isolation.modes.by_name if name in self.isolation.modes}
 
     def report(self) -> dict[str, Any]:
-        """Return the vitals as JSON-compatible data, which ``diagnosis/vitals`` describes as NodeVitals."""
+        """Return the vitals as JSON-compatible data, which ``control/diagnosis/vitals`` describes as NodeVitals."""
         node, now = self._node, time.monotonic()
         points = list(self._points)[::-1]  # the latest first
         if self._is_counting and len(points) > 1:  # The latest still lacks the messages on the broker.

@@ -17,13 +17,13 @@ from django.utils.module_loading import import_string
 
 from greenworker.app.send import on_commit
 from greenworker.app.send.overrides import SendCall
+from greenworker.broker.results.store import is_final
 from greenworker.broker.transactions import Caller, joining
 from greenworker.django import api, records
 from greenworker.django.app import DjangoApp
 from greenworker.django.task import DjangoTask, keeps_results
 from greenworker.errors import GreenworkerError, ResultsAwayError
 from greenworker.protocol.results import ResultMeta
-from greenworker.results.store import is_final
 
 if TYPE_CHECKING:
     from greenworker.broker.postgresql.results import PostgresResults

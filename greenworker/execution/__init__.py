@@ -1,1 +1,8 @@
-"""The path of a task message through the worker: dispatch, execution, outcome and settlement."""
+"""The way of one task through the worker, from its message to its settlement. The layers are, from the top:
+
+* ``scheduling`` decides when it starts.
+* ``isolation`` decides where it runs, ``middleware`` acts around its run, and ``watchdog`` stops one that blocks.
+* The modules beside this one run and settle it. Begin with ``executor``.
+* ``auto_concurrency`` has the rules of ``-c auto``, which the scheduler applies.
+* ``shared_state`` finds what would make a task unsafe in green threads. It also works outside a worker.
+"""

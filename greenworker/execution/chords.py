@@ -3,8 +3,8 @@
 Rules:
 
 * A part's message is acked only after the part is counted and, if it was the last, after the chord has ended. After a
-  crash its redelivery does both again (results/groups.py), so the body is sent twice only if the crash came between
-  sending it and recording that.
+  crash its redelivery does both again (broker/results/groups.py), so the body is sent twice only if the crash came
+  between sending it and recording that.
 * Two deliveries of the last part may both hold the claim. Once one has ended the chord, the other neither sends nor
   fails the body: the parts that it has read may be incomplete.
 * A failover of the store may lose parts that were counted. The body never runs without them: the last part is counted
@@ -29,15 +29,15 @@ from typing import Any, TypeVar
 from greenworker.app.app import App
 from greenworker.app.send import outages
 from greenworker.base.clock import Clock
+from greenworker.broker.results.groups import GroupStore
+from greenworker.broker.results.record import Part, Record, encode_part, part_record
+from greenworker.broker.results.store import MAX_RESULT_DEPTH, BufferedResults
 from greenworker.errors import ChordError, EncodeError, ResultsError, StateFolderError
 from greenworker.execution.links import LinkBuilder, as_message, later_tasks, members_of
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.results import FAILURE, PENDING, SUCCESS, ResultMeta, decode_exception
 from greenworker.protocol.serialization import decode
-from greenworker.results.groups import GroupStore
-from greenworker.results.record import Part, Record, encode_part, part_record
-from greenworker.results.store import MAX_RESULT_DEPTH, BufferedResults
 
 logger = logging.getLogger(__name__)
 

@@ -25,6 +25,7 @@ from greenworker.app.retries import deciding_exception
 from greenworker.app.typed.calls import TypedCall
 from greenworker.base.clock import Clock, Timer
 from greenworker.broker.delivery import ACK, Settlement
+from greenworker.broker.results.record import unstorable
 from greenworker.errors import EncodeError, Ignore, Reject, Retry, SoftTimeLimitExceeded, StopTask
 from greenworker.execution import coroutines
 from greenworker.execution.coroutines import CoroutineRunner
@@ -52,7 +53,6 @@ from greenworker.protocol.redelivery import SENT_AGAIN
 from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.protocol.serialization import encode
 from greenworker.protocol.tracebacks import traceback_text
-from greenworker.results.record import unstorable
 
 logger = logging.getLogger(__name__)
 

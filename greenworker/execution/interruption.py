@@ -3,7 +3,8 @@
 Rules:
 
 * Each limit is raised once, and only in the body. If the body is waiting, the timer raises it. A CPU-bound body keeps
-  the timer from running, so a signal (``execution/watchdog/preemption.py``) makes that greenlet call ``raise_due`` itself.
+  the timer from running, so a signal (``execution/watchdog/preemption.py``) makes that greenlet call ``raise_due``
+  itself.
 * After its hard limit a request is settled, whatever the body does. The body has SETTLE_DELAY to exit; after that it is
   overdue, and the request is settled without it. It may keep cleaning up alongside other tasks. If that cleanup is
   CPU-bound it is made to yield, and after CLEANUP_TIMEOUT it is suspended permanently, because it could otherwise

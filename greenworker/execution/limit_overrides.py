@@ -9,9 +9,9 @@ from typing import Any
 from greenworker.app.options import check_limits
 from greenworker.app.registry import Registry
 from greenworker.app.task import Task
+from greenworker.broker.limits.notation import parse_rate
+from greenworker.broker.limits.rate_limits import RateLimits
 from greenworker.execution.state_table import StateTable
-from greenworker.limits.notation import parse_rate
-from greenworker.limits.rate_limits import RateLimits
 from greenworker.protocol.control_state import RATE, TIME, now
 
 logger = logging.getLogger(__name__)

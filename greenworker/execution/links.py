@@ -24,14 +24,14 @@ from greenworker.app.signature import Signature
 from greenworker.base.clock import Clock
 from greenworker.base.records import record
 from greenworker.broker.publisher import Outgoing
+from greenworker.broker.results.record import unstorable
+from greenworker.broker.results.store import ResultStore
 from greenworker.errors import EncodeError, TaskLostError
 from greenworker.execution.interruption import TimedCalls
 from greenworker.execution.outcome import Outcome, Revoked, Succeeded
 from greenworker.execution.request import Request
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.results import FAILURE, ResultMeta
-from greenworker.results.record import unstorable
-from greenworker.results.store import ResultStore
 
 logger = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from greenworker.errors import Reject, Retry, TaskRevokedError, TimeLimitExceede
 from greenworker.protocol.results import FAILURE, IGNORED, PENDING, REJECTED, RETRY, REVOKED, SUCCESS
 
 if TYPE_CHECKING:
-    from greenworker.limits.verdict import Verdict
+    from greenworker.broker.limits.verdict import Verdict
 
 
 class Outcome:

@@ -38,6 +38,8 @@ from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import ACK, Delivery, QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Addition, Fate, Replacer
+from greenworker.broker.results.record import unstorable
+from greenworker.broker.results.store import BufferedResults, ResultStore, is_final
 from greenworker.errors import (
     EncodeError,
     NotRegistered,
@@ -69,8 +71,6 @@ from greenworker.protocol.message import TaskMessage, as_sent
 from greenworker.protocol.redelivery import as_first_delivery
 from greenworker.protocol.results import FAILURE, READY_STATES, RETRY, ResultMeta
 from greenworker.protocol.waiting import mark_waiting
-from greenworker.results.record import unstorable
-from greenworker.results.store import BufferedResults, ResultStore, is_final
 
 logger = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ import select
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from greenworker.catalog import guard
+from greenworker.base.catalog import guard
 
 Original = Callable[[str, str], Any]  # returns the unpatched attribute of a module
 

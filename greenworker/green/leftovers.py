@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from greenworker.catalog import guard
+from greenworker.base.catalog import guard
 from greenworker.green.unpatching import after_undo, copy_function, forward_calls, native_of, on_undo, referrers
 
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.000_05, 0.002  # seconds

@@ -19,8 +19,8 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType, resolve_bases
 from typing import Any, NamedTuple
 
+from greenworker.base.catalog import guard
 from greenworker.base.named_pool import AS_IN_CELERY
-from greenworker.catalog import guard
 from greenworker.errors import PatchError
 from greenworker.green import unpatching
 

@@ -20,8 +20,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from greenworker.base.catalog import guard
 from greenworker.base.named_pool import AS_IN_CELERY
-from greenworker.catalog import guard
 from greenworker.green.backends import get_backend
 from greenworker.green.forking import patch_fork
 from greenworker.green.locks import patch_file_locks

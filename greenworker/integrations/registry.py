@@ -1,4 +1,4 @@
-"""Installs the integrations of ``catalog/integrations``, and knows which of them are active in this process.
+"""Installs the integrations of ``base/catalog/integrations``, and knows which of them are active in this process.
 
 Rules:
 
@@ -15,9 +15,9 @@ from functools import partial
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING
 
-from greenworker.catalog import guard
-from greenworker.catalog.integrations import INTEGRATIONS
-from greenworker.catalog.rows import Kind, Row
+from greenworker.base.catalog import guard
+from greenworker.base.catalog.integrations import INTEGRATIONS
+from greenworker.base.catalog.rows import Kind, Row
 from greenworker.green import unpatching
 from greenworker.green.backends import get_backend
 from greenworker.green.patching import GREEN_POOLS, call_when_imported, patch_when_imported

@@ -6,8 +6,8 @@ import re
 from dataclasses import dataclass
 
 from greenworker.base import units
+from greenworker.base.catalog.integrations import INTEGRATIONS
 from greenworker.base.records import record
-from greenworker.catalog.integrations import INTEGRATIONS
 from greenworker.settings.kinds import (
     MAX_SLOTS,
     AutoSlots,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from greenworker.broker.results.record import unstorable
+from greenworker.broker.results.store import ResultStore
 from greenworker.errors import EncodeError, ResultsError
 from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.protocol.serialization import encode
-from greenworker.results.record import unstorable
-from greenworker.results.store import ResultStore
 from greenworker.settings import Settings
 from greenworker.settings.urls import NO_RESULTS
 

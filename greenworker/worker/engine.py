@@ -8,6 +8,7 @@ from typing import Any
 from greenworker.app.app import App
 from greenworker.app.services import results_store
 from greenworker.base.records import record
+from greenworker.broker.results.store import PendingResults
 from greenworker.execution.coroutines import CoroutineRunner
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.isolation.children.handoff import Handoff
@@ -15,7 +16,6 @@ from greenworker.execution.links import LinkBuilder
 from greenworker.execution.middleware.reporting import TaskLog
 from greenworker.execution.running import RunningTasks
 from greenworker.execution.settlement import Settler
-from greenworker.results.store import PendingResults
 
 
 def own_results(app: App) -> PendingResults:

@@ -1,4 +1,4 @@
-"""Builds what enforces ``[host PATTERN]`` in a worker and in its children. See ``limits/calls``."""
+"""Builds what enforces ``[host PATTERN]`` in a worker and in its children. See ``broker/limits/calls``."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from greenworker.app.services import limit_store
+from greenworker.broker.limits.calls.arbiter import Arbiter, Job
+from greenworker.broker.limits.calls.gate import CallGate
+from greenworker.broker.limits.calls.line import Line
+from greenworker.broker.limits.calls.link import child_gate
+from greenworker.broker.limits.calls.permits import SharedPermits
+from greenworker.broker.limits.calls.rules import HostLimit, HostRules
+from greenworker.broker.limits.client import LimitClient
+from greenworker.broker.limits.rate_limits import Rate, SharedRate, TokenBucket
 from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.request import Request
 from greenworker.green.aio.hub_calls import HubCalls
 from greenworker.green.backends import is_patched
 from greenworker.integrations.calls.limits import Limits
 from greenworker.integrations.registry import registry
-from greenworker.limits.calls.arbiter import Arbiter, Job
-from greenworker.limits.calls.gate import CallGate
-from greenworker.limits.calls.line import Line
-from greenworker.limits.calls.link import child_gate
-from greenworker.limits.calls.permits import SharedPermits
-from greenworker.limits.calls.rules import HostLimit, HostRules
-from greenworker.limits.client import LimitClient
-from greenworker.limits.rate_limits import Rate, SharedRate, TokenBucket
 from greenworker.settings.model import Settings
 
 if TYPE_CHECKING:

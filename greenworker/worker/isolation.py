@@ -19,9 +19,9 @@ from greenworker.base.resources import cpu_count, default_memory_budget
 from greenworker.base.shared_flag import SharedFlag
 from greenworker.base.shared_times import SharedTimes
 from greenworker.base.tree_memory import TreeMemory
+from greenworker.control.diagnosis.facts import TaskFacts
+from greenworker.control.diagnosis.vitals import StateFinding
 from greenworker.control.node import Children
-from greenworker.diagnosis.facts import TaskFacts
-from greenworker.diagnosis.vitals import StateFinding
 from greenworker.errors import GreenworkerError
 from greenworker.execution.isolation.advice.conflicts import WORKING_DIRECTORY, SharedState
 from greenworker.execution.isolation.children.allowance import ChildAllowance

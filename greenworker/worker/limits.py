@@ -11,6 +11,11 @@ from greenworker.app.limits import limits_of
 from greenworker.app.services import limit_store, no_limit_store
 from greenworker.broker.delivery import Delivery
 from greenworker.broker.drivers import driver_class_for
+from greenworker.broker.limits.client import LimitClient
+from greenworker.broker.limits.keyed import UNLIMITED, KeyedLimit
+from greenworker.broker.limits.notation import WHOLE_TASK
+from greenworker.broker.limits.rate_limits import RateLimits, SharedRate
+from greenworker.broker.limits.store import SideQueue
 from greenworker.broker.mover import Mover
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.gates.base import Divert
@@ -21,11 +26,6 @@ from greenworker.execution.scheduling.side_queues.keeper import SideQueueKeeper
 from greenworker.execution.scheduling.side_queues.listing import SideQueueListing
 from greenworker.execution.scheduling.side_queues.queues import SideQueues
 from greenworker.execution.settlement import Settler
-from greenworker.limits.client import LimitClient
-from greenworker.limits.keyed import UNLIMITED, KeyedLimit
-from greenworker.limits.notation import WHOLE_TASK
-from greenworker.limits.rate_limits import RateLimits, SharedRate
-from greenworker.limits.store import SideQueue
 from greenworker.worker.scheduling import queue_order
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from greenworker.app.task_sections import has_history
 from greenworker.base.resources import cpu_count, default_memory_budget, limited_cgroup_statistics
 from greenworker.base.tree_memory import TreeMemory
 from greenworker.broker.drivers import driver_class_for
-from greenworker.execution.scheduling.auto_concurrency.policy import ConcurrencyPolicy
+from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy
 from greenworker.execution.scheduling.pacer import LoopPacer, Pacer, StartBatch
 from greenworker.execution.scheduling.queue import QueueOrder
 from greenworker.execution.scheduling.stats import Statistics

@@ -45,8 +45,8 @@ from greenworker.worker.state_db import StateDB
 from greenworker.worker.timer import TimerStep
 
 if TYPE_CHECKING:
-    from greenworker.beat.scheduler import Scheduler
-    from greenworker.worker.beat_process import BeatProcess
+    from greenworker.worker.beat.process import BeatProcess
+    from greenworker.worker.beat.scheduler import Scheduler
 
 BEAT_INDEX = 1 << 40  # in place of a child's index, for the fork server
 SLOT_EXIT_DELAY = 0.2  # seconds for stopped slots to exit
@@ -204,7 +204,7 @@ class Beat(StartStopStep[WorkController]):
         return parent.settings.beat.enabled
 
     def make(self, parent: WorkController) -> Scheduler | BeatProcess:
-        from greenworker.worker.beat_process import BeatProcess, make_scheduler  # lazy: few workers run beat
+        from greenworker.worker.beat.process import BeatProcess, make_scheduler  # lazy: few workers run beat
 
         if parent.isolation.server is None:
             return make_scheduler(parent)

@@ -11,11 +11,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from greenworker.base.catalog import brokers, celery, green, integrations, runs
+from greenworker.base.catalog.guard import parse_version
+from greenworker.base.catalog.integrations import INTEGRATIONS
+from greenworker.base.catalog.rows import Row
 from greenworker.bootsteps import Step
-from greenworker.catalog import brokers, celery, green, integrations, runs
-from greenworker.catalog.guard import parse_version
-from greenworker.catalog.integrations import INTEGRATIONS
-from greenworker.catalog.rows import Row
 from greenworker.consumer.steps import STEPS as CONSUMER_STEPS
 from greenworker.supervisor.web.metrics import METRICS
 from greenworker.worker.steps import STEPS as WORKER_STEPS

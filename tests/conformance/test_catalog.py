@@ -6,8 +6,8 @@ import django
 import pytest
 from celery import Celery
 
-from greenworker.catalog import guard
-from greenworker.catalog.integrations import INTEGRATIONS
+from greenworker.base.catalog import guard
+from greenworker.base.catalog.integrations import INTEGRATIONS
 from tests.support.programs import load_program
 from tests.support.repository.private_names import PACKAGE, files_of, foreign_names, sources
 from tests.support.worker import Worker
@@ -35,7 +35,7 @@ def test_every_private_name_in_the_source_has_a_row():
             unknown[path] -= words(row.private_names, row.optional_names, row.unchecked_names)
     unknown = {path: names for path, names in unknown.items() if names}
     assert not unknown, (
-        f"use public names, or add these to rows of greenworker/catalog that have their files: {unknown}"
+        f"use public names, or add these to rows of greenworker/base/catalog that have their files: {unknown}"
     )
 
 
@@ -93,7 +93,7 @@ def test_a_live_worker_has_the_patches_of_the_catalog_and_no_others(pool, tmp_pa
         in_child = client.send_task("proj.in_child").get(timeout=60)
     print(f"{in_worker['count']} patches in the worker, and {in_child['count']} in a child")
     unknown = {*in_worker["unknown"], *in_child["unknown"]} - {"threading:_trace_hook"}  # from threading.settrace
-    assert not unknown, f"add these to the patches of a row in greenworker/catalog: {unknown}"
+    assert not unknown, f"add these to the patches of a row in greenworker/base/catalog: {unknown}"
     assert "Cannot adapt" not in worker.output
     if pool == "gevent":
         absent = {name for name, is_in_place in in_worker["in_place"].items() if not is_in_place}

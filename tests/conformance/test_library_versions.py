@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from greenworker.catalog.integrations import INTEGRATIONS
+from greenworker.base.catalog.integrations import INTEGRATIONS
 from tests.support import speed
 from tests.support.celery_compat.celery_versions import install, python_with
 from tests.support.runner.reruns import RERUN

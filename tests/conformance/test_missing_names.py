@@ -9,8 +9,8 @@ import pytest
 from celery import Celery
 
 from benchmarks.services import Service
-from greenworker.catalog import guard
-from greenworker.catalog.rows import Kind
+from greenworker.base.catalog import guard
+from greenworker.base.catalog.rows import Kind
 from greenworker.errors import EXIT_CONFIG
 from tests.support.programs import load_program
 from tests.support.worker import Worker, environment

@@ -16,11 +16,11 @@ import celery
 import pytest
 
 import greenworker
-from greenworker.beat.timetable import periodic_tasks
 from greenworker.celery_compat.app import CeleryApp
 from greenworker.cli.main import run
 from greenworker.cli.workflow_tree import WorkflowReader, draw
 from greenworker.settings import load_settings
+from greenworker.worker.beat.timetable import periodic_tasks
 from tests.support.celery_compat.celery_worker import CeleryWorker
 from tests.support.celery_compat.configurations import CONFIGURATIONS, Configuration
 from tests.support.celery_compat.workflow_tasks import CASES, Raises, define, pair

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from greenworker.limits.store import PermitClaim
+from greenworker.broker.limits.store import PermitClaim
 from tests.support.polling import wait_until
 from tests.support.scheduling.limits import LimitScene, Line, open_limit_scene, peak_concurrency
 

@@ -18,6 +18,10 @@ import greenlet
 import pytest
 
 from greenworker.broker.delivery import Delivery, Envelope, Settlement
+from greenworker.broker.limits.keyed import KeyedLimit
+from greenworker.broker.limits.notation import parse_max_running
+from greenworker.broker.limits.rate_limits import RateLimits
+from greenworker.broker.limits.store import SideQueue
 from greenworker.broker.mover import Mover
 from greenworker.broker.publisher import Outgoing, Replacement, publish_then_ack
 from greenworker.broker.replacer import Replacer
@@ -30,10 +34,6 @@ from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.scheduling.dispatch import Dispatcher
 from greenworker.execution.scheduling.gates.max_running import MaxRunningLimiter
-from greenworker.limits.keyed import KeyedLimit
-from greenworker.limits.notation import parse_max_running
-from greenworker.limits.rate_limits import RateLimits
-from greenworker.limits.store import SideQueue
 from greenworker.protocol.message import TaskMessage, encode_task
 from tests.support.clocks import FakeClock, FakeTimer
 from tests.support.execution.fakes import make_executor

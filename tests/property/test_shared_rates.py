@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from greenworker.broker.limits.rate_limits import RETRY_DELAY, SharedRate
+from greenworker.broker.limits.store import HORIZON, Starts, StartsClaim, next_starts
 from greenworker.errors import LimitStoreError
-from greenworker.limits.rate_limits import RETRY_DELAY, SharedRate
-from greenworker.limits.store import HORIZON, Starts, StartsClaim, next_starts
 from tests.support.clocks import FakeClock
 
 STEP = 0.01  # seconds that the clock moves at a time

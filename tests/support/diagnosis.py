@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from greenworker.diagnosis.model import Deployment
-from greenworker.diagnosis.tasks import TaskSummary, summarize_tasks
-from greenworker.diagnosis.wire import read
+from greenworker.control.diagnosis.model import Deployment
+from greenworker.control.diagnosis.tasks import TaskSummary, summarize_tasks
+from greenworker.control.diagnosis.wire import read
 
 
 def with_facts(*nodes: dict[str, Any]) -> Deployment:

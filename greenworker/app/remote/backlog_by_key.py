@@ -15,10 +15,10 @@ from greenworker.app.services import publisher_options
 from greenworker.app.task_keys import label_of, parking_keys, values_of
 from greenworker.base.records import record
 from greenworker.broker.health import age_of_oldest
+from greenworker.broker.limits.hosts import host_of
+from greenworker.broker.limits.notation import HOST_OF
+from greenworker.broker.limits.store import SideQueue
 from greenworker.errors import MalformedMessage, UsageError
-from greenworker.limits.hosts import host_of
-from greenworker.limits.notation import HOST_OF
-from greenworker.limits.store import SideQueue
 from greenworker.protocol.message import Limits, TaskMessage, decode_task
 from greenworker.protocol.signing import check_signature
 

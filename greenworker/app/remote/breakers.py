@@ -9,8 +9,8 @@ from collections.abc import Iterable, Mapping
 from greenworker.app.services import driver_for
 from greenworker.base.records import record
 from greenworker.broker.health import BrokerCounts
-from greenworker.limits.breaker import Breaker
-from greenworker.limits.store import LimitStore, SideQueue, all_side_queues
+from greenworker.broker.limits.breaker import Breaker
+from greenworker.broker.limits.store import LimitStore, SideQueue, all_side_queues
 from greenworker.settings.model import Settings
 
 

@@ -24,9 +24,9 @@ from greenworker.base.records import record
 from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.broker.drivers import connection_driver_class
 from greenworker.broker.health import MEMORY
+from greenworker.broker.limits.store import MAX_REMEMBERED, SideQueue, all_side_queues, paused_queue
 from greenworker.broker.listener import can_broadcast
 from greenworker.errors import BrokerError, LimitStoreError, MalformedMessage, StateFolderError
-from greenworker.limits.store import MAX_REMEMBERED, SideQueue, all_side_queues, paused_queue
 from greenworker.protocol.control_state import pause_patterns
 from greenworker.protocol.message import Limits, decode_task
 from greenworker.settings import Settings

@@ -22,9 +22,9 @@ from greenworker.base.records import record
 from greenworker.broker.driver import Driver
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.health import BrokerCounts, ServerHealth
+from greenworker.broker.limits.breaker import Breaker
+from greenworker.broker.limits.store import SideQueue, all_side_queues, paused_queue
 from greenworker.errors import BrokerError, LimitStoreError, StateFolderError
-from greenworker.limits.breaker import Breaker
-from greenworker.limits.store import SideQueue, all_side_queues, paused_queue
 from greenworker.protocol.control_state import PersistedCommand, pause_patterns
 from greenworker.settings.model import Settings
 

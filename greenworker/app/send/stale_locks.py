@@ -26,10 +26,10 @@ from greenworker.app.remote.broadcast import Broadcast, ask, node_queue
 from greenworker.app.services import connect, limit_store
 from greenworker.base.records import record
 from greenworker.broker.drivers import connection_driver_class
+from greenworker.broker.limits.store import RUNNING, TAKEN, WAITING, ClaimResult, LimitStore, PermitClaim
 from greenworker.broker.listener import can_broadcast
 from greenworker.broker.publisher import Publisher
 from greenworker.errors import BrokerError, GreenworkerError, StateFolderError
-from greenworker.limits.store import RUNNING, TAKEN, WAITING, ClaimResult, LimitStore, PermitClaim
 from greenworker.settings.model import Settings
 
 logger = logging.getLogger(__name__)

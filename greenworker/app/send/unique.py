@@ -23,9 +23,9 @@ from greenworker.app.send.messages import id_of
 from greenworker.app.send.stale_locks import LockConflict, SendingApp, StaleLocks
 from greenworker.app.typed.hints import attach
 from greenworker.base.clock import Clock
+from greenworker.broker.limits.store import NO_MARK, WAITING, ClaimResult, LimitStore, PermitClaim, TaskLocation
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError, GreenworkerError, LimitStoreError, PublishError
-from greenworker.limits.store import NO_MARK, WAITING, ClaimResult, LimitStore, PermitClaim, TaskLocation
 from greenworker.protocol.locks import LOCK_HEADER
 from greenworker.protocol.message import Envelope, TaskMessage
 from greenworker.settings.model import Settings

@@ -39,10 +39,10 @@ from amqp.transport import SSLTransport
 from kombu.messaging import Consumer
 from kombu.transport import pyamqp
 
+from greenworker.base.catalog import guard
 from greenworker.base.platforms import IS_LINUX
 from greenworker.base.units import DAY
 from greenworker.broker.heartbeat_writer import HeartbeatWriter
-from greenworker.catalog import guard
 from greenworker.green.base import LoopWaiter
 
 CHUNK_BYTES = 32_768  # about 40 typical messages; at four times this size, each costs 25 % more CPU time

@@ -15,13 +15,13 @@ if TYPE_CHECKING:
     from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
     from greenworker.broker.failed_tasks import FailedStore
     from greenworker.broker.health import BrokerCounts, ServerHealth
+    from greenworker.broker.limits.store import SideQueueIndex
     from greenworker.broker.listening import ListeningConnection
     from greenworker.broker.publisher import Outgoing, Publisher, PublisherOptions
     from greenworker.broker.purger import Purger
     from greenworker.broker.source import Source, SourceOptions
     from greenworker.broker.task_stores import RevokeStore
     from greenworker.green.base import LoopWaiter
-    from greenworker.limits.store import SideQueueIndex
 
 
 class AmqpDriver(Driver):

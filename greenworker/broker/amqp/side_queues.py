@@ -9,10 +9,10 @@ from contextlib import closing
 from greenworker.broker.amqp.admin import AmqpPurger
 from greenworker.broker.amqp.task_stores import AmqpRevokes
 from greenworker.broker.connection import ConnectionOptions
+from greenworker.broker.limits.store import SideQueue
 from greenworker.broker.publisher import PublisherOptions
 from greenworker.broker.purger import QueueUnavailableError
 from greenworker.broker.task_stores import RevokedTasks
-from greenworker.limits.store import SideQueue
 
 logger = logging.getLogger(__name__)
 
@@ -21,7 +21,7 @@ TIMEOUT = 5.0
 
 
 class AmqpSideQueueIndex:
-    """Implements SideQueueIndex (limits/store.py)."""
+    """Implements SideQueueIndex (broker/limits/store.py)."""
 
     def __init__(self, urls: Sequence[str], connecting: ConnectionOptions) -> None:
         self._urls = urls

@@ -18,6 +18,7 @@ from urllib.parse import quote
 from kombu.entity import Exchange
 from kombu.messaging import Producer
 
+from greenworker.base.catalog import guard
 from greenworker.broker.beat import BeatOptions, BeatStore
 from greenworker.broker.connection import KOMBU_PREFIX, ConnectionOptions, open_kombu, queue_depth
 from greenworker.broker.connection_pool import not_confirmed, not_published
@@ -29,7 +30,6 @@ from greenworker.broker.kombu.pgmq_channel import corrected_pgmq_channel
 from greenworker.broker.kombu.source import KombuSource, kombu_queue
 from greenworker.broker.publisher import Outgoing, Publisher, PublisherOptions, Replacement, publish_then_ack
 from greenworker.broker.source import Source, SourceOptions
-from greenworker.catalog import guard
 from greenworker.errors import BrokerError, RefusedError
 from greenworker.green.base import LoopWaiter
 from greenworker.settings.urls import scheme_of

@@ -19,14 +19,14 @@ if TYPE_CHECKING:
     from greenworker.broker.failed_tasks import FailedStore
     from greenworker.broker.health import BrokerCounts, ServerHealth
     from greenworker.broker.history import HistoryStore
+    from greenworker.broker.limits.store import LimitStore, LimitStoreOptions
     from greenworker.broker.postgresql.queues import PostgresQueues
     from greenworker.broker.postgresql.server import Database
     from greenworker.broker.publisher import Publisher, PublisherOptions
+    from greenworker.broker.results.store import ResultsOptions, ResultStore
     from greenworker.broker.source import Source, SourceOptions
     from greenworker.broker.task_stores import RevokeStore, StartLog
     from greenworker.green.base import LoopWaiter
-    from greenworker.limits.store import LimitStore, LimitStoreOptions
-    from greenworker.results.store import ResultsOptions, ResultStore
 
 
 class PostgresDriver(SqlDriver):

@@ -10,11 +10,7 @@ import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from greenworker.broker.postgresql.long_names import DIGEST_PREFIX, index_key, paired_key
-from greenworker.broker.postgresql.server import Database
-from greenworker.broker.postgresql.values import TextArray
-from greenworker.errors import BrokerError, LimitBrokerError
-from greenworker.limits.store import (
+from greenworker.broker.limits.store import (
     ANY_AGE,
     HORIZON,
     IN_USE_AFTER,
@@ -29,6 +25,10 @@ from greenworker.limits.store import (
     StartsClaim,
     TaskLocation,
 )
+from greenworker.broker.postgresql.long_names import DIGEST_PREFIX, index_key, paired_key
+from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.values import TextArray
+from greenworker.errors import BrokerError, LimitBrokerError
 
 _SIDE_QUEUES = """
     SELECT entry, greenworker.unix_time() - mark / 1e6::float8 FROM greenworker.side_queues
@@ -61,7 +61,7 @@ class Scope:
 
 
 class PostgresLimits:
-    """Implements LimitStore (limits/store.py). ``database`` must raise LimitStoreError."""
+    """Implements LimitStore (broker/limits/store.py). ``database`` must raise LimitStoreError."""
 
     def __init__(self, database: Database, scope: Scope) -> None:
         self._database = database

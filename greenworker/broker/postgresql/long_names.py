@@ -13,7 +13,7 @@ def index_key(name: str, max_bytes: int = MAX_BYTES) -> str:
     """Return ``name``, or its digest if it takes more than ``max_bytes``."""
     if len(name) * 12 <= max_bytes or len(str(to_parameter(name))) <= max_bytes:  # the longest escape has 12 bytes
         return name
-    import hashlib  # imported lazily, as in limits/notation
+    import hashlib  # imported lazily, as in broker/limits/notation
 
     return DIGEST_PREFIX + hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()
 

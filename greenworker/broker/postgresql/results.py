@@ -13,12 +13,12 @@ from greenworker.broker.postgresql.long_names import index_key, paired_key
 from greenworker.broker.postgresql.server import IDENTITY, Database
 from greenworker.broker.postgresql.transactions import Transaction, joined
 from greenworker.broker.postgresql.values import TextArray
+from greenworker.broker.results.groups import ENDED_LIFETIME, by_chord, chord_lifetime
+from greenworker.broker.results.record import Record, RefusedRecordError, make_record
+from greenworker.broker.results.store import Document, ResultsOptions
 from greenworker.broker.sql.results import EXPIRY_INTERVAL, PolledResults
 from greenworker.errors import ResultsError
 from greenworker.protocol.results import SUCCESS, ResultMeta
-from greenworker.results.groups import ENDED_LIFETIME, by_chord, chord_lifetime
-from greenworker.results.record import Record, RefusedRecordError, make_record
-from greenworker.results.store import Document, ResultsOptions
 from greenworker.settings.secrets import mask_url
 
 logger = logging.getLogger(__name__)
@@ -53,7 +53,7 @@ _KEEP_GROUP = """
 
 
 class PostgresResults(PolledResults):
-    """Implements ResultStore (results/store.py). ``database`` must raise ResultsError."""
+    """Implements ResultStore (broker/results/store.py). ``database`` must raise ResultsError."""
 
     groups: PostgresGroups
 
@@ -150,7 +150,7 @@ def _placed(records: Sequence[Record]) -> Iterator[tuple[Record, dict[str, int]]
 
 
 class PostgresGroups:
-    """Implements GroupStore (results/groups.py)."""
+    """Implements GroupStore (broker/results/groups.py)."""
 
     def __init__(self, database: Database, expires: float | None) -> None:
         self._database = database

@@ -28,6 +28,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 from redis.sentinel import MasterNotFoundError
 
+from greenworker.base.catalog import guard
 from greenworker.broker.connection import (
     ConnectionOptions,
     LoginRefusedError,
@@ -47,7 +48,6 @@ from greenworker.broker.redis.master import (
     timeouts,
 )
 from greenworker.broker.redis.scripts import Argument, ScriptCall
-from greenworker.catalog import guard
 from greenworker.errors import BrokerError
 from greenworker.settings.secrets import mask_url
 

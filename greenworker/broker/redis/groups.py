@@ -21,11 +21,11 @@ from redis.exceptions import ResponseError
 
 from greenworker.broker.redis.connection import Command, describe_error, error_code
 from greenworker.broker.redis.scripts import Script
+from greenworker.broker.results.groups import ENDED_LIFETIME, by_chord, chord_lifetime
+from greenworker.broker.results.record import Record, RefusedRecordError
+from greenworker.broker.results.store import MAX_RESULT_DEPTH, ResultsOptions
 from greenworker.errors import MalformedMessage, ResultsError
 from greenworker.protocol.serialization import decode, encode
-from greenworker.results.groups import ENDED_LIFETIME, by_chord, chord_lifetime
-from greenworker.results.record import Record, RefusedRecordError
-from greenworker.results.store import MAX_RESULT_DEPTH, ResultsOptions
 
 GROUP_PREFIX = "celery-taskset-meta-"
 DONE = b"done"
@@ -47,7 +47,7 @@ return redis.call('ZCARD', KEYS[1])
 
 
 class RedisGroups:
-    """Implements GroupStore (results/groups.py). ``call`` pipelines commands, and returns error replies too."""
+    """Implements GroupStore (broker/results/groups.py). ``call`` pipelines commands, and returns error replies too."""
 
     def __init__(
         self, call: Callable[[Sequence[Command]], list[Any]], options: ResultsOptions, prefix: str = GROUP_PREFIX

@@ -13,6 +13,7 @@ from urllib.parse import quote
 from kombu.connection import Connection
 from redis.exceptions import RedisError
 
+from greenworker.base.catalog import guard
 from greenworker.broker.connection import ConnectionOptions, with_url_parameters
 from greenworker.broker.driver import KombuAddress
 from greenworker.broker.listening import POLL_TIMEOUT, ListeningConnection
@@ -21,7 +22,6 @@ from greenworker.broker.redis.address import Login, RedisAddress, parse_address
 from greenworker.broker.redis.connection import connect_error, following, master_of, open_redis_connection, tls_options
 from greenworker.broker.redis.keys import Layout
 from greenworker.broker.redis.scripts import TAKE_ONE
-from greenworker.catalog import guard
 
 REPLY_TIMEOUT = 60.0  # seconds until a popped message is redelivered if the reply that carried it was lost
 READ_TIMEOUT = 0.1  # seconds that a BRPOP blocks. Closing a channel has to wait for it; kombu's default is 1 s

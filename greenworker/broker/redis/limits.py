@@ -26,11 +26,7 @@ from typing import Any
 
 from greenworker.base import units
 from greenworker.broker.connection import ConnectionOptions
-from greenworker.broker.redis.connection_pool import RedisConnectionPool
-from greenworker.broker.redis.keys import OWN_PREFIX
-from greenworker.broker.redis.scripts import Script, ScriptCall
-from greenworker.errors import BrokerError, LimitBrokerError, LimitStoreError
-from greenworker.limits.store import (
+from greenworker.broker.limits.store import (
     HORIZON,
     IN_USE_AFTER,
     MAX_BREAKERS,
@@ -44,6 +40,10 @@ from greenworker.limits.store import (
     StartsClaim,
     TaskLocation,
 )
+from greenworker.broker.redis.connection_pool import RedisConnectionPool
+from greenworker.broker.redis.keys import OWN_PREFIX
+from greenworker.broker.redis.scripts import Script, ScriptCall
+from greenworker.errors import BrokerError, LimitBrokerError, LimitStoreError
 
 CONNECTIONS = 4
 CALL_TIMEOUT = 5.0  # seconds to wait for a reply
@@ -183,7 +183,7 @@ if redis.call('ZSCORE', KEYS[1], ARGV[1]) ~= ARGV[2] then return 0 end
 return redis.call('ZREM', KEYS[1], ARGV[1])
 """)
 
-# KEYS: rate. ARGV: interval and horizon (us), maximum number of starts, burst. As limits/store.next_starts.
+# KEYS: rate. ARGV: interval and horizon (us), maximum number of starts, burst. As broker/limits/store.next_starts.
 # Returns the microseconds until the first start, and the number of starts.
 STARTS = Script(
     _CLOCK
@@ -259,7 +259,7 @@ if #found > 0 then redis.call('HSET', KEYS[3], 'last', found[#found]) end
 
 
 class RedisLimits:
-    """The LimitStore (limits/store.py) on a Redis server, with a small connection pool of its own."""
+    """The LimitStore (broker/limits/store.py) on a Redis server, with a small connection pool of its own."""
 
     def __init__(self, url: str, connecting: ConnectionOptions, broker: Callable[[], str] | None = None) -> None:
         """See LimitStoreOptions for ``broker``."""
@@ -399,7 +399,7 @@ class RedisLimits:
         except BrokerError as exc:
             raise LimitBrokerError(f"limits: cannot tell which broker they belong to: {exc}") from exc
         [first] = self._call([FIRST([BROKER], name)])
-        import hashlib  # imported lazily, as in limits/notation
+        import hashlib  # imported lazily, as in broker/limits/notation
 
         return "" if first.decode() == name else hashlib.sha256(name.encode()).hexdigest()[:DIGEST_LENGTH]
 

@@ -30,10 +30,8 @@ from greenworker.broker.redis.groups import GROUP_PREFIX, RedisGroups, may_refus
 from greenworker.broker.redis.keys import Layout
 from greenworker.broker.redis.pubsub import RedisChannels
 from greenworker.broker.redis.scripts import Script, ScriptCall
-from greenworker.errors import ResultsAwayError, ResultsError
-from greenworker.protocol.results import SUCCESS, ResultMeta
-from greenworker.results.record import Record, RefusedRecordError
-from greenworker.results.store import (
+from greenworker.broker.results.record import Record, RefusedRecordError
+from greenworker.broker.results.store import (
     POLL_INTERVAL,
     BufferedResults,
     Document,
@@ -42,6 +40,8 @@ from greenworker.results.store import (
     is_final,
     require_final,
 )
+from greenworker.errors import ResultsAwayError, ResultsError
+from greenworker.protocol.results import SUCCESS, ResultMeta
 from greenworker.settings.secrets import mask_url
 
 logger = logging.getLogger(__name__)

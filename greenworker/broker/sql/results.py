@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from contextlib import AbstractContextManager, nullcontext
 
+from greenworker.broker.results.store import BufferedResults, OnAnnouncement, is_final, require_final
 from greenworker.protocol.results import ResultMeta
-from greenworker.results.store import BufferedResults, OnAnnouncement, is_final, require_final
 
 EXPIRY_INTERVAL = 30.0  # seconds
 MIN_POLL, MAX_POLL = 0.005, 0.1  # seconds between polls while waiting for a result

@@ -22,6 +22,7 @@ from kombu.exceptions import ChannelError
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
+from greenworker.base.catalog import guard
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.listening import ListeningConnection
@@ -36,7 +37,6 @@ from greenworker.broker.sql.store import (
     parse_declaration,
 )
 from greenworker.broker.virtual import decode_message
-from greenworker.catalog import guard
 from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)

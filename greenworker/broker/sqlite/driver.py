@@ -16,13 +16,13 @@ if TYPE_CHECKING:
     from greenworker.broker.failed_tasks import FailedStore
     from greenworker.broker.health import BrokerCounts, ServerHealth
     from greenworker.broker.history import HistoryStore
+    from greenworker.broker.limits.store import LimitStore, LimitStoreOptions
     from greenworker.broker.publisher import Publisher, PublisherOptions
+    from greenworker.broker.results.store import ResultsOptions, ResultStore
     from greenworker.broker.source import Source, SourceOptions
     from greenworker.broker.sql.store import SqlStore
     from greenworker.broker.task_stores import RevokeStore
     from greenworker.green.base import LoopWaiter
-    from greenworker.limits.store import LimitStore, LimitStoreOptions
-    from greenworker.results.store import ResultsOptions, ResultStore
 
 LIMITS_FILE = "limits.db"  # beside the queue file, like the next
 HISTORY_FILE = "history.db"

@@ -11,9 +11,9 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from greenworker.broker.results.groups import ENDED_LIFETIME, by_chord, chord_lifetime
+from greenworker.broker.results.record import Record
 from greenworker.broker.sqlite.database import CHUNK, Database
-from greenworker.results.groups import ENDED_LIFETIME, by_chord, chord_lifetime
-from greenworker.results.record import Record
 
 DONE = ""  # the claim of a chord that has ended
 
@@ -49,7 +49,7 @@ _END = """UPDATE groups SET size = NULL, added = 0, counted = 0, claim = ?2, exp
 
 
 class SqliteGroups:
-    """Implements GroupStore (results/groups.py). ``opened`` returns the store's database."""
+    """Implements GroupStore (broker/results/groups.py). ``opened`` returns the store's database."""
 
     def __init__(self, opened: Callable[[], Database], expires: float | None) -> None:
         self._opened = opened

@@ -8,9 +8,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from greenworker.broker.history import Chunk
+from greenworker.broker.limits.store import LimitStoreOptions
 from greenworker.broker.sqlite.database import CHUNK, Database, DatabaseOptions, Schema
 from greenworker.errors import BrokerError
-from greenworker.limits.store import LimitStoreOptions
 from greenworker.settings.state_files import Purpose
 
 PURPOSE = Purpose("history", "[worker] state_directory")

@@ -16,9 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from greenworker.base.clock import boot_id
-from greenworker.broker.sqlite.database import Database, DatabaseOptions, Schema
-from greenworker.errors import LimitStoreError
-from greenworker.limits.store import (
+from greenworker.broker.limits.store import (
     IN_USE_AFTER,
     MAX_BREAKERS,
     MAX_REMEMBERED,
@@ -34,6 +32,8 @@ from greenworker.limits.store import (
     TaskLocation,
     next_starts,
 )
+from greenworker.broker.sqlite.database import Database, DatabaseOptions, Schema
+from greenworker.errors import LimitStoreError
 from greenworker.settings.state_files import Purpose
 
 PURPOSE = Purpose("limits", "[broker] url")
@@ -84,7 +84,7 @@ LEASES = (
 
 
 class SqliteLimits:
-    """Implements LimitStore (limits/store.py). The file is opened on first use."""
+    """Implements LimitStore (broker/limits/store.py). The file is opened on first use."""
 
     def __init__(self, path: Path, options: LimitStoreOptions) -> None:
         self._path = path

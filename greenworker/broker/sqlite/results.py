@@ -10,13 +10,13 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from greenworker.broker.results.record import Record
+from greenworker.broker.results.store import Document, ResultsOptions
 from greenworker.broker.sql.results import EXPIRY_INTERVAL, PolledResults
 from greenworker.broker.sqlite.database import CHUNK, Database, DatabaseOptions, Schema
 from greenworker.broker.sqlite.groups import SqliteGroups
 from greenworker.errors import ResultsError, StateFolderError
 from greenworker.protocol.results import SUCCESS, ResultMeta
-from greenworker.results.record import Record
-from greenworker.results.store import Document, ResultsOptions
 from greenworker.settings.state_files import RESULTS_FILE
 
 logger = logging.getLogger(__name__)
@@ -50,7 +50,7 @@ _READ_MANY = """SELECT task_id, document, content_type, content_encoding FROM re
 
 
 class SqliteResults(PolledResults):
-    """Implements ResultStore (results/store.py)."""
+    """Implements ResultStore (broker/results/store.py)."""
 
     groups: SqliteGroups
 

@@ -15,13 +15,13 @@ from celery.states import SUCCESS
 from greenworker.app.app import App
 from greenworker.app.services import results_options, results_store
 from greenworker.broker.connection import ConnectionOptions
+from greenworker.broker.results.record import Record
+from greenworker.broker.results.store import BufferedResults, ResultsOptions
 from greenworker.celery_compat.requests import CeleryRequest
 from greenworker.celery_compat.results.async_backends import SharedRedis, SharedRpc
 from greenworker.errors import EncodeError, ResultsAwayError, ResultsError
 from greenworker.protocol.results import ResultMeta, encode_meta
 from greenworker.protocol.serialization import encode, has_stock_json_encoder
-from greenworker.results.record import Record
-from greenworker.results.store import BufferedResults, ResultsOptions
 
 MAX_DOCUMENT_BYTES = 1024 * 1024  # larger documents are not batched
 BATCHED_BACKENDS = frozenset(

@@ -16,11 +16,11 @@ from kombu import exceptions as kombu_errors
 from greenworker.broker.redis.connection import Command
 from greenworker.broker.redis.groups import RedisGroups
 from greenworker.broker.redis.scripts import ScriptCall
+from greenworker.broker.results.store import ResultsOptions
 from greenworker.celery_compat.results.backends import is_outage
 from greenworker.errors import EncodeError
 from greenworker.execution.chords import Chords
 from greenworker.protocol.message import TaskMessage
-from greenworker.results.store import ResultsOptions
 
 T = TypeVar("T")
 

@@ -15,7 +15,7 @@ from typing import Any
 from celery.app import backends
 from celery.exceptions import TimeoutError
 
-from greenworker.catalog import guard
+from greenworker.base.catalog import guard
 from greenworker.celery_compat.results.async_backends import SharedRedis, SharedRpc
 from greenworker.celery_compat.results.backends import NoBackend, SharedBackend, SharedCache, SharedDatabase
 from greenworker.celery_compat.results.batched import DocumentWriter
@@ -87,7 +87,7 @@ def _shared_class(kind: Any) -> Any:
 
 
 class CeleryPendingResults:
-    """Implements PendingResults (results/store.py) for Celery's backend, and for the fast path's ``writer``."""
+    """Implements PendingResults (broker/results/store.py) for Celery's backend, and for the fast path's ``writer``."""
 
     def __init__(self, celery: Any, writer: DocumentWriter | None) -> None:
         self._store = None if writer is None else writer.store
@@ -130,7 +130,7 @@ class CeleryPendingResults:
 
 
 class CeleryResults:
-    """Implements ResultReader (results/store.py) on top of Celery's backend."""
+    """Implements ResultReader (broker/results/store.py) on top of Celery's backend."""
 
     groups = None
 

@@ -13,8 +13,6 @@ from datetime import UTC, datetime, tzinfo
 from greenworker.app.app import App
 from greenworker.app.periodic import PeriodicTask, ProjectScheduler
 from greenworker.base.clock import SystemClock
-from greenworker.beat.scheduler import Scheduler, beat_store, leases
-from greenworker.beat.timetable import periodic_tasks
 from greenworker.broker.beat import Progress
 from greenworker.cli.celery_flags import add_celery_beat_flags, ignored_flags
 from greenworker.cli.celery_variables import APPLY_VARIABLE
@@ -41,6 +39,8 @@ from greenworker.settings.command_line import (
 )
 from greenworker.settings.model import Settings
 from greenworker.settings.state import for_current_user
+from greenworker.worker.beat.scheduler import Scheduler, beat_store, leases
+from greenworker.worker.beat.timetable import periodic_tasks
 from greenworker.worker.process.restart import RESTART_REFUSED, Preflight
 from greenworker.worker.process.signals import HangupAction
 

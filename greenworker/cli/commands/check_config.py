@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from greenworker.app.app import App
 from greenworker.app.loader import add_cwd_to_path
+from greenworker.base.catalog import guard
 from greenworker.base.resources import cpu_count
-from greenworker.catalog import guard
 from greenworker.cli.celery_flags import add_celery_flags
 from greenworker.cli.django_project import uses_django_tasks
 from greenworker.cli.output import print_stderr, warn

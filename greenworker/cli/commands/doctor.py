@@ -15,7 +15,6 @@ from greenworker.app.app import App
 from greenworker.app.remote.survey import Survey, ask_some, find_other_queues, impatient_driver, reply_timeout
 from greenworker.app.remote.vitals import collect_vitals
 from greenworker.app.services import connection_options, store_driver
-from greenworker.beat.report import schedule_report
 from greenworker.broker.connection import LoginRefusedError
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.health import ServerHealth
@@ -28,15 +27,16 @@ from greenworker.cli.section_warnings import unmatched_sections
 from greenworker.cli.senders import check_senders
 from greenworker.cli.terminal import Console
 from greenworker.control.checkup import mask_arguments
-from greenworker.diagnosis.model import LEVELS, OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
-from greenworker.diagnosis.rules import all_clears, check_deployment
-from greenworker.diagnosis.tasks import not_examined, summarize_tasks
-from greenworker.diagnosis.wire import read
+from greenworker.control.diagnosis.model import LEVELS, OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
+from greenworker.control.diagnosis.rules import all_clears, check_deployment
+from greenworker.control.diagnosis.tasks import not_examined, summarize_tasks
+from greenworker.control.diagnosis.wire import read
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, BrokerError, ResultsError, StateFolderError, UsageError
 from greenworker.settings.command_line import config_files
 from greenworker.settings.secrets import MASK, mask, mask_url
 from greenworker.settings.table import ROWS
 from greenworker.settings.urls import broker_of
+from greenworker.worker.beat.report import schedule_report
 
 SUMMARY = "Check the broker, the result backend and the workers, and suggest fixes."
 EXIT_PROBLEM = 1

@@ -19,6 +19,8 @@ from greenworker.app.remote.survey import Survey, reply_timeout
 from greenworker.app.services import driver_for, history_store, publisher_options
 from greenworker.app.task_sections import has_history
 from greenworker.broker.drivers import driver_class_for
+from greenworker.broker.limits.store import paused_queue
+from greenworker.broker.results.progress import Progress, progress_of
 from greenworker.cli import deployment
 from greenworker.cli.commands.queues import queue_table
 from greenworker.cli.output import escape_control_chars, one_line, warn
@@ -30,7 +32,6 @@ from greenworker.cli.values import format_time
 from greenworker.cli.workflow_tree import WorkflowReader, draw, overall_state, progress
 from greenworker.errors import EXIT_INTERRUPTED, EXIT_OK, GreenworkerError, ResultsError, UsageError
 from greenworker.execution.middleware.history import SCHEDULED, WAITING
-from greenworker.limits.store import paused_queue
 from greenworker.protocol.costs import PARTS, REST
 from greenworker.protocol.display import bounded_repr, safe_str, shorten
 from greenworker.protocol.history import Query
@@ -45,7 +46,6 @@ from greenworker.protocol.results import (
     SUCCESS,
     ResultMeta,
 )
-from greenworker.results.progress import Progress, progress_of
 from greenworker.settings.command_line import WORDS
 
 SUMMARY = "Show where a task is, or how it ended."

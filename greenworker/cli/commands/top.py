@@ -23,9 +23,9 @@ from greenworker.cli.remote import print_json
 from greenworker.cli.replies import format_seconds, format_wait
 from greenworker.cli.terminal import Console, Group, Table, Text
 from greenworker.cli.values import empty_span_hint, format_time, past_time
-from greenworker.diagnosis.costs import CostSummary, summarize_costs
-from greenworker.diagnosis.model import listing
-from greenworker.diagnosis.wire import read
+from greenworker.control.diagnosis.costs import CostSummary, summarize_costs
+from greenworker.control.diagnosis.model import listing
+from greenworker.control.diagnosis.wire import read
 from greenworker.errors import EXIT_OK
 from greenworker.protocol.costs import PARTS, REST
 from greenworker.protocol.history import LONG_PERIOD

@@ -8,9 +8,9 @@ from contextlib import closing, suppress
 from greenworker.app.app import App
 from greenworker.app.remote.control import REPLY_TIMEOUT
 from greenworker.app.services import connection_options, driver_for, limit_store, publisher_options, stored_commands
+from greenworker.broker.limits.store import SideQueue, all_side_queues, paused_queue
 from greenworker.cli.project import SHOWN, client_app
 from greenworker.errors import EXIT_OK, StateFolderError
-from greenworker.limits.store import SideQueue, all_side_queues, paused_queue
 from greenworker.protocol.control_state import pause_patterns
 from greenworker.settings.command_line import add_arguments
 from greenworker.settings.model import Settings

@@ -14,7 +14,7 @@ from greenworker.cli.installer.processes import run_as_service
 from greenworker.cli.installer.texts import program
 from greenworker.cli.output import print_stderr
 from greenworker.cli.senders import SenderView
-from greenworker.diagnosis.model import OK
+from greenworker.control.diagnosis.model import OK
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, GreenworkerError
 from greenworker.settings.environment_file import read_variables
 from greenworker.settings.ini import read_file

@@ -16,13 +16,13 @@ from greenworker.base import patterns
 from greenworker.base.clock import Timer
 from greenworker.base.records import record
 from greenworker.base.units import format_duration
+from greenworker.broker.limits.breaker import Breaker, BreakerRule
+from greenworker.broker.limits.keyed import KeyedLimit
+from greenworker.broker.limits.store import LimitStore
+from greenworker.broker.limits.verdict import MAX_TEXT, Verdict, describe, judge
 from greenworker.errors import GreenworkerError
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
 from greenworker.execution.request import Request
-from greenworker.limits.breaker import Breaker, BreakerRule
-from greenworker.limits.keyed import KeyedLimit
-from greenworker.limits.store import LimitStore
-from greenworker.limits.verdict import MAX_TEXT, Verdict, describe, judge
 from greenworker.protocol.display import bounded_repr
 from greenworker.settings.model import Settings
 

@@ -11,6 +11,7 @@ from greenworker.app.registry import Registry
 from greenworker.app.task import Task
 from greenworker.broker.delivery import Delivery
 from greenworker.broker.events import EventDispatcher
+from greenworker.broker.results.store import ResultStore
 from greenworker.errors import MalformedMessage, NotRegistered
 from greenworker.execution.middleware.base import Hook, Middleware
 from greenworker.execution.outcome import (
@@ -32,7 +33,6 @@ from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.results import FAILURE, PENDING, REJECTED, STARTED, ResultMeta
 from greenworker.protocol.stamps import stamps_of
 from greenworker.protocol.tracebacks import MAX_TRACEBACK_CHARS
-from greenworker.results.store import ResultStore
 from greenworker.service.logs import log_routine_line
 
 logger = logging.getLogger("greenworker.task")

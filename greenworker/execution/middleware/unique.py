@@ -17,13 +17,13 @@ from typing import Any
 from greenworker.app.send.unique import claim_in, lock_claim, queue_of, with_own_lock
 from greenworker.base.clock import Clock, to_datetime
 from greenworker.broker.delivery import Settlement
+from greenworker.broker.limits.client import LimitClient
+from greenworker.broker.limits.store import RUNNING, TAKEN, WAITING, PermitClaim, TaskLocation
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import LimitStoreError
 from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.outcome import Outcome, Requeued, Retried
 from greenworker.execution.request import Request
-from greenworker.limits.client import LimitClient
-from greenworker.limits.store import RUNNING, TAKEN, WAITING, PermitClaim, TaskLocation
 
 logger = logging.getLogger(__name__)
 

@@ -3,7 +3,7 @@
 Rules:
 
 * A call waits for its quiet time as for an ETA: unacked, and before the scheduler, so that it holds no slot or permit.
-* Only an answer of the store drops a call (limits/debounce.py). If there is none, the call runs.
+* Only an answer of the store drops a call (broker/limits/debounce.py). If there is none, the call runs.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from dataclasses import replace
 from typing import Any
 
 from greenworker.broker.delivery import Delivery, Settlement
+from greenworker.broker.limits.client import LimitClient
+from greenworker.broker.limits.debounce import RUN, Debounce, DebouncedCall, DebounceDecision, decide_all
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError
 from greenworker.execution.outcome import Revoked
 from greenworker.execution.request import Move, Request, Stage
 from greenworker.execution.scheduling.dispatch import MAX_DEFERRAL, Dispatcher
-from greenworker.limits.client import LimitClient
-from greenworker.limits.debounce import RUN, Debounce, DebouncedCall, DebounceDecision, decide_all
 from greenworker.protocol.debounce import DEBOUNCED, is_plain_call
 from greenworker.protocol.redelivery import SENT_AGAIN
 

@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from greenworker.base import patterns
 from greenworker.base.clock import Clock, Timer
 from greenworker.broker.delivery import Delivery, Settlement
+from greenworker.broker.limits.rate_limits import RateLimits
 from greenworker.broker.publisher import Outgoing
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
@@ -31,7 +32,6 @@ from greenworker.execution.scheduling.gates.base import Divert
 from greenworker.execution.scheduling.scheduler import Scheduler
 from greenworker.execution.scheduling.side_queues.queues import SideQueues
 from greenworker.execution.scheduling.waits import RATE
-from greenworker.limits.rate_limits import RateLimits
 from greenworker.pool.base import Pool, PoolClosedError
 from greenworker.protocol.message import Envelope
 from greenworker.protocol.redelivery import mark_resumed

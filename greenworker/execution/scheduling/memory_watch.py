@@ -6,8 +6,8 @@ import time
 from collections.abc import Callable
 
 from greenworker.base.tree_memory import trim_memory
-from greenworker.execution.scheduling.auto_concurrency.policy import ConcurrencyPolicy
-from greenworker.execution.scheduling.auto_concurrency.task_state import TaskState
+from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy
+from greenworker.execution.auto_concurrency.task_state import TaskState
 
 INTERVAL = 0.1  # seconds
 END_INTERVAL = 1.0  # seconds between the measurements at the end of a name's tasks, while memory limits it

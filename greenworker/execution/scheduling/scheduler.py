@@ -20,9 +20,9 @@ from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 from greenworker.base.clock import Clock, Timer
+from greenworker.execution.auto_concurrency.task_state import TaskState
 from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
-from greenworker.execution.scheduling.auto_concurrency.task_state import TaskState
 from greenworker.execution.scheduling.gates.base import Divert, Gate, Suspend
 from greenworker.execution.scheduling.pacer import CHECK_INTERVAL, Batch, Pacer, StartBatch
 from greenworker.execution.scheduling.queue import QueueOrder, WaitingQueue

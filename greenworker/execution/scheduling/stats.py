@@ -11,13 +11,13 @@ from typing import Any
 
 from greenworker.base.clock import Clock
 from greenworker.base.observations import CallEnded, Observation, ReceiverFailed, ResultAwaited
+from greenworker.execution.auto_concurrency.database import DatabaseLimit
+from greenworker.execution.auto_concurrency.policy import SUCCESS, ConcurrencyPolicy, Observed, Verdict
+from greenworker.execution.auto_concurrency.task_state import TaskState
 from greenworker.execution.isolation.advice.symptoms import Symptom, symptom_of
 from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, TimedOut
 from greenworker.execution.request import Request
-from greenworker.execution.scheduling.auto_concurrency.database import DatabaseLimit
-from greenworker.execution.scheduling.auto_concurrency.policy import SUCCESS, ConcurrencyPolicy, Observed, Verdict
-from greenworker.execution.scheduling.auto_concurrency.task_state import TaskState
 from greenworker.execution.scheduling.memory_watch import MemoryWatch
 from greenworker.execution.scheduling.sampling import Sampler
 from greenworker.execution.scheduling.tally import RunTally

@@ -1,4 +1,4 @@
-"""Counts how the runs of a task name have gone since the worker's start, for ``diagnosis/losses``."""
+"""Counts how the runs of a task name have gone since the worker's start, for ``control/diagnosis/losses``."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import math
 from collections import Counter
 from typing import Any
 
+from greenworker.execution.auto_concurrency.policy import Observed
 from greenworker.execution.isolation.advice.symptoms import BAD_HOST, REFUSAL, Symptom, swallowed_symptom
-from greenworker.execution.scheduling.auto_concurrency.policy import Observed
 
 MAX_KINDS = 100  # of errors, for each task name
 

@@ -46,13 +46,15 @@ def _is_harmless_whoever_writes(changes: list[Change]) -> bool:
     is_attribute_of_task = place.form == ATTRIBUTES and TASK_CLASS in place.owner_classes
     if is_attribute_of_task:
         # Assigning, as in ``self.rows = []``, is harmless: the worker gives each run its own attributes on a task
-        # (execution/isolation/repairs/task_attributes). ``self.rows.clear()`` changes the container itself, which may be shared.
+        # (execution/isolation/repairs/task_attributes). ``self.rows.clear()`` changes the container itself, which may
+        # be shared.
         return not first.is_of_whole_container
     if is_bookkeeping(Scope.PLACE, place.owner_names(), place.key):
         return True
     if _is_handler_list(place) and first.is_of_whole_container:
         # A run may add a logging handler and remove it again. The worker gives that handler only the run's own
-        # records (execution/isolation/repairs/run_output). Adding to a list is not a change, so only the removal shows here.
+        # records (execution/isolation/repairs/run_output). Adding to a list is not a change, so only the removal shows
+        # here.
         has_removed_last_handler = first.new == first.old[:-1]
         return has_changed_once and has_removed_last_handler
     is_timestamp = type(first.new) is int and time.time() - DAY < first.new < time.time() + DAY

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import FrameType
 from typing import NamedTuple
 
-from greenworker import broker, limits, results
+from greenworker import broker
 from greenworker.app.context import CURRENT
 from greenworker.errors import StopTask
 from greenworker.execution import executor as executing
@@ -42,7 +42,7 @@ LOOP_ISOLATION = "greenworker.green.aio.loops"
 ASYNC_TASKS = "greenworker.execution.asyncio_loop"
 
 # Code that must not be interrupted: packages that hold shared locks, and the module that isolates asyncio loops.
-LOCKING = (*(f"{each.__name__}." for each in (broker, limits, results, logging)), f"{LOOP_ISOLATION}.")
+LOCKING = (*(f"{each.__name__}." for each in (broker, logging)), f"{LOOP_ISOLATION}.")
 
 
 class TaskRun(NamedTuple):

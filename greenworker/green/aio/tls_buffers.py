@@ -10,7 +10,7 @@ import functools
 import sys
 from typing import Any
 
-from greenworker.catalog import guard
+from greenworker.base.catalog import guard
 from greenworker.green import unpatching
 
 INITIAL_BYTES = 16 * 1024  # the largest TLS record

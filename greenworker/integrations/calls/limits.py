@@ -14,13 +14,13 @@ import queue
 from contextlib import suppress
 from typing import Any
 
+from greenworker.broker.limits.calls.gate import CallGate, Turn
 from greenworker.integrations.calls.aiohttp import session_host
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.http_client import connection_host
 from greenworker.integrations.calls.observer import CallTiming, guarded, host_name
 from greenworker.integrations.calls.reading import AiohttpReading, follow_file, follow_stream
 from greenworker.integrations.calls.smtp import mail_server
-from greenworker.limits.calls.gate import CallGate, Turn
 
 FIRST_ERROR = 400  # of the HTTP statuses
 TURN = "_greenworker_turn"  # an attribute of a connection or a response

@@ -5,7 +5,8 @@ Rules:
 * A hook never alters, delays or repeats a call. It passes on the arguments, the result and the exception as they are.
 * A hook is installed only on a method with the expected parameters, and its own errors never reach the task.
 * No hook runs for each chunk of a body.
-* In a run that is not in the sample (``execution/scheduling/sampling``), the hooks only look for a call that has failed.
+* In a run that is not in the sample (``execution/scheduling/sampling``), the hooks only look for a call that has
+  failed.
 
 An HTTP call with a status of 200 to 399 lasts until its body has been read, closed or lost. Any other ends at the
 headers.
@@ -34,7 +35,7 @@ from greenworker.base.observations import (
 )
 from greenworker.base.retry_after import parse_retry_after
 from greenworker.base.stopwatch import current_stopwatch
-from greenworker.limits.hosts import ascii_name
+from greenworker.broker.limits.hosts import ascii_name
 
 logger = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ import sys
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
-from greenworker.limits.calls.gate import Turn
-from greenworker.limits.calls.unread import Reading
+from greenworker.broker.limits.calls.gate import Turn
+from greenworker.broker.limits.calls.unread import Reading
 
 
 def follow_file(file: Any) -> Reading:

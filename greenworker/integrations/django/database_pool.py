@@ -91,7 +91,7 @@ class Database:
 
 
 class TaskListener(Protocol):
-    """Is told when a run begins to hold or wait for permits, and when it stops. See execution/scheduling/gates/database."""
+    """Is told when a run begins to hold or wait for permits, and when it stops. See scheduling/gates/database."""
 
     def on_database_entered(self, run: object) -> None: ...
 

@@ -6,8 +6,8 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from greenworker.diagnosis.model import Deployment
-from greenworker.diagnosis.wire import read
+from greenworker.control.diagnosis.model import Deployment
+from greenworker.control.diagnosis.wire import read
 from greenworker.protocol.metrics import MAX_SERIES
 from greenworker.supervisor.web.roster import Roster
 

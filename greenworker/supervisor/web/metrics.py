@@ -18,7 +18,7 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 
 import greenworker
 from greenworker.base.records import record
-from greenworker.diagnosis.model import UNKNOWN
+from greenworker.control.diagnosis.model import UNKNOWN
 from greenworker.protocol.costs import HOST, PARTS
 from greenworker.protocol.metrics import BOUNDS, RUN, RUN_SUM, SIZE, WAIT, WAIT_SUM, TaskNumbers
 from greenworker.supervisor.child import Child

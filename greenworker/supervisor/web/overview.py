@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import greenworker
 from greenworker.base.records import record
-from greenworker.diagnosis.backlogs import age_of
-from greenworker.diagnosis.model import LEVELS, Deployment, Queue
-from greenworker.diagnosis.processes import MissingNode, SupervisorStatus, check_processes
-from greenworker.diagnosis.rules import check_deployment
-from greenworker.diagnosis.schedule import timetable
-from greenworker.diagnosis.vitals import NodeVitals
-from greenworker.diagnosis.wire import read
+from greenworker.control.diagnosis.backlogs import age_of
+from greenworker.control.diagnosis.model import LEVELS, Deployment, Queue
+from greenworker.control.diagnosis.processes import MissingNode, SupervisorStatus, check_processes
+from greenworker.control.diagnosis.rules import check_deployment
+from greenworker.control.diagnosis.schedule import timetable
+from greenworker.control.diagnosis.vitals import NodeVitals
+from greenworker.control.diagnosis.wire import read
 from greenworker.protocol.costs import RUN, WAIT, Costs, CostsByName, costs_since, percentiles, plus, sum_costs
 from greenworker.protocol.metrics import LENGTH, MAX_SERIES, OTHER, TaskNumbers, sum_metrics
 from greenworker.protocol.results import FAILURE

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from greenworker.diagnosis.model import listing
+from greenworker.control.diagnosis.model import listing
 
 MAX_TEXTS = 5
 

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from operator import itemgetter
 
 from greenworker.base.units import DAY
-from greenworker.diagnosis.model import RECENT
-from greenworker.diagnosis.processes import MissingNode
-from greenworker.diagnosis.vitals import LOST_PERIOD
+from greenworker.control.diagnosis.model import RECENT
+from greenworker.control.diagnosis.processes import MissingNode
+from greenworker.control.diagnosis.vitals import LOST_PERIOD
 from greenworker.service.handover import is_temporary_name
 
 JOINED, LEFT, LOST = "joined", "left", "lost"  # the values of control/cluster.Change, which a supervisor cannot import

@@ -128,7 +128,7 @@ def _make_fork_server(worker: WorkController, close: Iterable[int]) -> ForkServe
 def _serve(worker: WorkController, index: int, *descriptors: int) -> None:
     """The main function of a child of the fork server."""
     if index == BEAT_INDEX:
-        from greenworker.worker.beat_process import serve_beat  # lazy: few workers run beat
+        from greenworker.worker.beat.process import serve_beat  # lazy: few workers run beat
 
         serve_beat(worker, *descriptors)
     else:

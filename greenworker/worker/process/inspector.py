@@ -24,6 +24,7 @@ from greenworker.app.remote.dead_letters import (
     requeue_dead_letters,
 )
 from greenworker.base import patterns
+from greenworker.broker.results.progress import progress_of
 from greenworker.errors import GreenworkerError
 from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.middleware.costs import NewCosts
@@ -33,7 +34,6 @@ from greenworker.green.stacks import format_stack, thread_stack
 from greenworker.protocol.dead_letters import has_body
 from greenworker.protocol.display import bounded_text
 from greenworker.protocol.metrics import MAX_SERIES
-from greenworker.results.progress import progress_of
 from greenworker.settings.urls import NO_RESULTS, is_rpc
 from greenworker.worker.process.failed_tasks import FailedQueries
 from greenworker.worker.process.history import HistoryQueries

@@ -26,12 +26,12 @@ from greenworker.app.remote.survey import (
 )
 from greenworker.app.remote.vitals import collect_vitals
 from greenworker.app.services import driver_for, publisher_options
-from greenworker.beat.report import schedule_report
 from greenworker.consumer.backlog import Backlog
 from greenworker.control.cluster import Change
 from greenworker.errors import GreenworkerError, MalformedMessage
 from greenworker.execution.middleware.history import SCHEDULED
 from greenworker.protocol.message import Limits, decode_task
+from greenworker.worker.beat.report import schedule_report
 
 if TYPE_CHECKING:
     from greenworker.consumer.consumer import Consumer

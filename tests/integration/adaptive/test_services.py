@@ -16,7 +16,7 @@ import pytest
 from benchmarks.services import SPENT, Service
 from greenworker.base.resources import cpu_count
 from greenworker.base.tree_memory import TreeMemory
-from greenworker.diagnosis.model import MIN_BURSTS
+from greenworker.control.diagnosis.model import MIN_BURSTS
 from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_versions import install
 from tests.support.monitoring import browser

@@ -17,9 +17,9 @@ import pytest
 import uvloop
 
 from greenworker import App, AsyncResult, group
+from greenworker.broker.results.watcher import Subscription
 from greenworker.errors import PublishError, ResultsAwayError, ResultsError, ResultTimeoutError, TaskRevokedError
 from greenworker.protocol.results import ResultMeta
-from greenworker.results.watcher import Subscription
 from greenworker.settings import load_settings
 from tests.support import speed
 from tests.support.polling import wait_until

@@ -9,10 +9,10 @@ import pytest
 
 from greenworker.app.app import App
 from greenworker.app.signature import Signature
-from greenworker.beat.leases import NodeProfile
-from greenworker.beat.scheduler import Scheduler, beat_store, leases
 from greenworker.broker.beat import Progress
 from greenworker.settings import load_settings
+from greenworker.worker.beat.leases import NodeProfile
+from greenworker.worker.beat.scheduler import Scheduler, beat_store, leases
 from tests.support.beat import BROKERS, broker_url, take_headers
 from tests.support.clocks import FakeClock
 

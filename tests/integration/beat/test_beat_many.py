@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from greenworker.app.app import App
-from greenworker.beat.scheduler import MAX_BATCHES, Scheduler, beat_store
 from greenworker.broker.amqp.beat import AmqpBeatStore
 from greenworker.settings import load_settings
+from greenworker.worker.beat.scheduler import MAX_BATCHES, Scheduler, beat_store
 from tests.support import speed
 from tests.support.clocks import FakeClock
 from tests.support.greenproc import run_patched

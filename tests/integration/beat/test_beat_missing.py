@@ -3,9 +3,9 @@
 import pytest
 
 from greenworker import App
-from greenworker.beat.report import schedule_report
 from greenworker.settings import load_settings
-from greenworker.worker.beat_check import check_beat
+from greenworker.worker.beat.check import check_beat
+from greenworker.worker.beat.report import schedule_report
 from tests.support.polling import wait_until
 from tests.support.worker import Worker
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from greenworker.app.app import App
-from greenworker.beat.scheduler import Scheduler, beat_store
 from greenworker.settings import load_settings
+from greenworker.worker.beat.scheduler import Scheduler, beat_store
 from tests.support.beat import take_ids
 from tests.support.clocks import FakeClock
 from tests.support.polling import wait_until

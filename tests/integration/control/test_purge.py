@@ -21,9 +21,9 @@ from greenworker.app.remote.broadcast import QUEUE_EXPIRES, node_queue
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import make_driver
+from greenworker.broker.limits.store import LimitStoreOptions, SideQueue
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.cli.main import run
-from greenworker.limits.store import LimitStoreOptions, SideQueue
 from greenworker.protocol.message import TaskMessage, encode_task
 from tests.conftest import new_broker_url
 from tests.support.polling import wait_until

@@ -16,9 +16,9 @@ import pytest
 
 from greenworker.app.remote.survey import survey
 from greenworker.app.services import control_state_store, driver_for, publisher_options
+from greenworker.broker.limits.store import paused_queue
 from greenworker.cli.main import run
 from greenworker.errors import EXIT_INTERRUPTED, UsageError
-from greenworker.limits.store import paused_queue
 from greenworker.protocol.redelivery import mark_returned
 from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.monitoring.diagnosis import NODE, Shop

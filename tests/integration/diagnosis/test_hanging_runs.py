@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from greenworker.diagnosis.stuck import STUCK_AFTER
+from greenworker.control.diagnosis.stuck import STUCK_AFTER
 from tests.support.polling import wait_until
 from tests.support.worker import run
 

@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.services import Service
 from greenworker.base.resources import cpu_count
-from greenworker.diagnosis.vitals import NodeVitals, TaskVitals
+from greenworker.control.diagnosis.vitals import NodeVitals, TaskVitals
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
 from tests.support.polling import wait_until
 from tests.support.programs import load_program

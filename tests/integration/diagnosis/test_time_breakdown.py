@@ -11,7 +11,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from greenworker.diagnosis.costs import MIN_SHARE
+from greenworker.control.diagnosis.costs import MIN_SHARE
 from greenworker.protocol.costs import describe_tasks
 from tests.support import speed
 from tests.support.celery_compat.celery_versions import install

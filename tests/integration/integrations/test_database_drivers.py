@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from greenworker.catalog.integrations import INTEGRATIONS
+from greenworker.base.catalog.integrations import INTEGRATIONS
 from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_versions import install
 from tests.support.greenproc import ROOT, green_pools, run_patched

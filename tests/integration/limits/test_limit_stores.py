@@ -13,9 +13,8 @@ import pytest
 
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_driver
-from greenworker.errors import LimitStoreError, StateFolderError
-from greenworker.limits import client as limit_client
-from greenworker.limits.store import (
+from greenworker.broker.limits import client as limit_client
+from greenworker.broker.limits.store import (
     HORIZON,
     NO_MARK,
     RUNNING,
@@ -29,6 +28,7 @@ from greenworker.limits.store import (
     StartsClaim,
     TaskLocation,
 )
+from greenworker.errors import LimitStoreError, StateFolderError
 from tests.support.polling import wait_until
 from tests.support.servers.redis_server import RedisServer, client
 

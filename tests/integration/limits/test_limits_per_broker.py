@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 
 from greenworker.app.services import limit_store
-from greenworker.limits.store import ANY_AGE, LimitStore, PermitClaim, SideQueue, StartsClaim
+from greenworker.broker.limits.store import ANY_AGE, LimitStore, PermitClaim, SideQueue, StartsClaim
 from greenworker.settings import Settings
 from tests.support.scene import OpenScene
 

@@ -10,11 +10,11 @@ import pytest
 from greenworker.app.services import driver_for, limit_store
 from greenworker.base.clock import SystemClock
 from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.limits.client import LimitClient
+from greenworker.broker.limits.store import ANY_AGE, SideQueue
 from greenworker.broker.publisher import Outgoing
 from greenworker.execution.scheduling.side_queues import keeper as keeping
 from greenworker.execution.scheduling.side_queues.listing import SideQueueListing
-from greenworker.limits.client import LimitClient
-from greenworker.limits.store import ANY_AGE, SideQueue
 from greenworker.protocol.message import TaskMessage, encode_task
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, waiting_on

@@ -22,8 +22,8 @@ import pytest
 
 from greenworker.app.remote.survey import Survey, survey
 from greenworker.app.services import limit_store
+from greenworker.broker.limits.store import ANY_AGE
 from greenworker.errors import EXIT_CONFIG, EXIT_OK
-from greenworker.limits.store import ANY_AGE
 from tests.conftest import new_broker_url, skip_or_fail
 from tests.support import speed
 from tests.support.monitoring import browser as browser_support

@@ -15,8 +15,8 @@ from greenworker.app.send import stale_locks
 from greenworker.app.send.unique import add_lock, publish_locked
 from greenworker.app.services import connection_options, limit_store
 from greenworker.broker.drivers import open_any
+from greenworker.broker.limits.store import TAKEN, LimitStore, PermitClaim, TaskLocation
 from greenworker.cli.main import run
-from greenworker.limits.store import TAKEN, LimitStore, PermitClaim, TaskLocation
 from greenworker.protocol.locks import LOCK_HEADER
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene, amqp_channel

@@ -14,9 +14,9 @@ import pytest
 import redis
 from celery import Celery
 
+from greenworker.broker.results import writer as writer_module
 from greenworker.errors import ResultTimeoutError
 from greenworker.protocol.results import FAILURE, RETRY, REVOKED, STARTED, SUCCESS
-from greenworker.results import writer as writer_module
 from tests.support import speed
 from tests.support.broker.redis_results import Make, making, meta, stored
 from tests.support.polling import wait_until

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.app.services import limit_store
-from greenworker.limits.store import SideQueue, all_side_queues
+from greenworker.broker.limits.store import SideQueue, all_side_queues
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, port_of
 from tests.support.scheduling.limits import peak_concurrency

@@ -1,4 +1,4 @@
-"""A sample of tests/unit/execution/scheduling/test_promises.py on real brokers: a Celery project has a minute of backlog."""
+"""A sample of the unit tests' test_promises.py on real brokers: a Celery project has a minute of backlog."""
 
 from __future__ import annotations
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from greenworker.diagnosis.model import Deployment
-from greenworker.diagnosis.wire import read
+from greenworker.control.diagnosis.model import Deployment
+from greenworker.control.diagnosis.wire import read
 from greenworker.supervisor.web.overview import worst_first
 from tests.conftest import skip_or_fail
 from tests.support.monitoring import browser as browser_support

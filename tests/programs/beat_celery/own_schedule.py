@@ -44,6 +44,6 @@ def set_up(**_):
             "formatters": {"own": {"format": "own: %(message)s"}},
             "handlers": {"own": own},
             "root": {"level": "WARNING"},
-            "loggers": {name: {"handlers": ["own"], "level": "INFO"} for name in ("celery", "greenworker.beat")},
+            "loggers": {name: {"handlers": ["own"], "level": "INFO"} for name in ("celery", "greenworker.worker.beat")},
         }
     )

@@ -6,8 +6,8 @@ import time
 from itertools import pairwise
 
 from greenworker import App
-from greenworker.beat.scheduler import Scheduler, beat_store
 from greenworker.settings import load_settings
+from greenworker.worker.beat.scheduler import Scheduler, beat_store
 from tests.support.clocks import FakeClock
 
 samples = []

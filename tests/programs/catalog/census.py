@@ -8,7 +8,7 @@ import sys
 import types
 
 import greenworker
-from greenworker.catalog import guard
+from greenworker.base.catalog import guard
 
 PACKAGE = os.path.dirname(greenworker.__file__) + os.sep
 NOT_LIBRARIES = {"greenworker", "tests", "proj", "census", "__main__", "__mp_main__"}

@@ -8,7 +8,7 @@ import os
 import re
 from importlib.machinery import SourceFileLoader
 
-from greenworker.catalog import guard
+from greenworker.base.catalog import guard
 
 NAME = re.compile(rf"\b{os.environ['HIDDEN_NAME']}\b")
 ROW = guard.ROWS[os.environ["HIDDEN_IN"]]

@@ -9,7 +9,7 @@ import django
 from celery import Celery
 from django.conf import settings
 
-from greenworker.catalog.integrations import INTEGRATIONS
+from greenworker.base.catalog.integrations import INTEGRATIONS
 
 settings.configure(
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}},

@@ -6,9 +6,9 @@ from pathlib import Path
 
 from celery import Celery
 
-from greenworker.beat import report
 from greenworker.control import vitals
-from greenworker.diagnosis import backlogs, memory, schedule, stuck
+from greenworker.control.diagnosis import backlogs, memory, schedule, stuck
+from greenworker.worker.beat import report
 
 vitals.INTERVAL = 0.1
 stuck.STUCK_AFTER = stuck.MIN_WAIT = backlogs.MIN_PERIOD = memory.MIN_PERIOD = report.GRACE = schedule.GRACE = 1.0

@@ -7,8 +7,8 @@ from functools import partial
 from types import SimpleNamespace
 
 from greenworker.base.current import CURRENT
+from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy
 from greenworker.execution.scheduling import pacer
-from greenworker.execution.scheduling.auto_concurrency.policy import ConcurrencyPolicy
 from greenworker.execution.scheduling.gates import database
 from greenworker.execution.scheduling.gates.concurrency import ConcurrencyGate
 from greenworker.execution.scheduling.queue import QueueOrder

@@ -5,8 +5,8 @@ import gevent
 
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_driver
+from greenworker.broker.results.store import ResultsOptions
 from greenworker.protocol.results import SUCCESS, ResultMeta
-from greenworker.results.store import ResultsOptions
 from tests.support.polling import wait_until
 from tests.support.servers.proxy import Proxy
 

@@ -6,8 +6,8 @@ import redis
 
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_driver
+from greenworker.broker.results.store import ResultsOptions
 from greenworker.protocol.results import SUCCESS, ResultMeta
-from greenworker.results.store import ResultsOptions
 from tests.support.polling import wait_until
 
 results = make_driver([sys.argv[1]], ConnectionOptions()).result_store(ResultsOptions(create=True))

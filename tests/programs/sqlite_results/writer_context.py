@@ -3,10 +3,10 @@ import pathlib
 import sys
 import threading
 
+from greenworker.broker.results.store import ResultsOptions
 from greenworker.broker.sqlite.results import SqliteResults
 from greenworker.green.backends import get_backend
 from greenworker.protocol.results import SUCCESS, ResultMeta
-from greenworker.results.store import ResultsOptions
 from tests.support.patched import POOL
 
 get_backend(POOL).install_context_inheritance()

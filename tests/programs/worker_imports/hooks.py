@@ -1,6 +1,6 @@
 import sys
 
-from greenworker.catalog.integrations import INTEGRATIONS
+from greenworker.base.catalog.integrations import INTEGRATIONS
 from greenworker.integrations.registry import registry
 
 before = set(sys.modules)

@@ -9,7 +9,7 @@ from greenworker.app.remote.stored_history import HistoryReader
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.history import Chunk
-from greenworker.limits.store import LimitStoreOptions
+from greenworker.broker.limits.store import LimitStoreOptions
 from greenworker.protocol.history import FIELDS, RUNS, Query, pack, terms_of
 
 SIZE = 1_000_000

@@ -10,8 +10,8 @@ from typing import Any
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.redis.results import RedisResults
+from greenworker.broker.results.store import ResultsOptions
 from greenworker.protocol.results import SUCCESS, ResultMeta
-from greenworker.results.store import ResultsOptions
 
 NOW = datetime(2031, 5, 6, 7, 8, 9, tzinfo=UTC)
 Make = Callable[..., RedisResults]

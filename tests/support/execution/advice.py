@@ -7,7 +7,7 @@ import json
 from typing import Any
 from unittest import mock
 
-from greenworker.diagnosis.model import Deployment
+from greenworker.control.diagnosis.model import Deployment
 from tests.support.scene import Scene
 from tests.support.worker import run_in_process
 

@@ -1,6 +1,6 @@
 """Runs ``programs/isolation/billing``, a prefork project without any settings."""
 
-from greenworker.diagnosis.costs import BUSY_RUNS
+from greenworker.control.diagnosis.costs import BUSY_RUNS
 from tests.support.execution.advice import facts_of
 from tests.support.polling import wait_until
 from tests.support.programs import load_program

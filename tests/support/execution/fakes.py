@@ -9,13 +9,13 @@ from typing import Any
 
 from greenworker.app.app import App
 from greenworker.broker.delivery import Delivery, Envelope, Settlement
+from greenworker.broker.limits.rate_limits import RateLimits
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware.base import Middleware, MiddlewareStack
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import Revocations
-from greenworker.limits.rate_limits import RateLimits
 from greenworker.protocol.message import TaskMessage, encode_task
 from greenworker.protocol.results import ResultMeta, encode_meta
 from greenworker.protocol.serialization import encode

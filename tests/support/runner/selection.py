@@ -18,18 +18,21 @@ TOUCHED_TIMEOUT = 180  # cases that ask for more are left to the full tier
 # Where a folder of the package is tested, besides the folders of its own name in tests/unit and tests/integration
 ALSO_TESTED_IN = {
     "base": ["integration/worker"],
-    "broker": ["fault"],
+    "broker": ["fault", "integration/limits", "integration/results"],
     "celery_compat": ["conformance"],
     "cli": ["integration/control", "integration/diagnosis"],
     "consumer": ["fault"],
+    "control": ["integration/diagnosis"],
     "django": ["integration/integrations"],
-    "middleware": ["integration/execution"],
+    "execution": [
+        f"integration/{each}" for each in ("adaptive", "isolation", "limits", "scheduling", "sharing", "watchdog")
+    ],
     "pool": ["fault", "integration/worker"],
     "protocol": ["conformance"],
-    "scheduling": ["integration/limits"],
     "service": ["integration/worker"],
     "settings": ["integration/worker"],
     "watch": ["integration/sharing"],
+    "worker": ["integration/beat"],
 }
 
 

@@ -10,8 +10,11 @@ from types import SimpleNamespace
 from typing import Any
 
 from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.limits.rate_limits import RateLimits
+from greenworker.broker.limits.store import SideQueue
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.task_stores import StartLog
+from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware.base import HookLists, Middleware
@@ -19,7 +22,6 @@ from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.execution.request import Move, Request
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.running import RunningTasks
-from greenworker.execution.scheduling.auto_concurrency.policy import ConcurrencyPolicy
 from greenworker.execution.scheduling.dispatch import Dispatcher
 from greenworker.execution.scheduling.gates.base import Answer, Divert, Gate
 from greenworker.execution.scheduling.gates.quarantine import PoisonDetector
@@ -29,8 +31,6 @@ from greenworker.execution.scheduling.queue import QueueOrder
 from greenworker.execution.scheduling.scheduler import Scheduler
 from greenworker.execution.scheduling.side_queues.queues import SideQueues
 from greenworker.execution.scheduling.stats import Statistics, TaskStats
-from greenworker.limits.rate_limits import RateLimits
-from greenworker.limits.store import SideQueue
 from greenworker.pool.base import CAPABILITIES, RunState
 from greenworker.pool.slots import JobRun
 from greenworker.settings import Settings

@@ -11,7 +11,7 @@ import amqp
 import pytest
 
 from greenworker.app.limits import limits_of
-from greenworker.limits.store import SideQueue
+from greenworker.broker.limits.store import SideQueue
 from tests.conftest import new_broker_url
 from tests.support.scene import Scene
 from tests.support.task_modules.limited_tasks import app, release_file

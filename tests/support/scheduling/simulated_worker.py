@@ -26,6 +26,12 @@ from types import SimpleNamespace
 import greenlet
 
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
+from greenworker.broker.limits.breaker import Breaker, BreakerRule
+from greenworker.broker.limits.client import LimitClient
+from greenworker.broker.limits.keyed import KeyedLimit
+from greenworker.broker.limits.notation import WHOLE_TASK
+from greenworker.broker.limits.rate_limits import RateLimits
+from greenworker.broker.limits.store import LimitStoreOptions
 from greenworker.broker.replacer import Fate
 from greenworker.broker.search import DEPTH, Search, SearchResult
 from greenworker.broker.sqlite.limits import SqliteLimits
@@ -33,6 +39,7 @@ from greenworker.broker.task_stores import StartRecord
 from greenworker.broker.unsettled import PrefetchCounts
 from greenworker.consumer.pacing import Pacing
 from greenworker.consumer.queues import Prefetch
+from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.isolation.advice.examinations import Examinations
 from greenworker.execution.ledger import Ledger
@@ -41,7 +48,6 @@ from greenworker.execution.middleware.breakers import Breakers
 from greenworker.execution.outcome import Succeeded
 from greenworker.execution.request import Move, Request, Stage
 from greenworker.execution.revocations import Revocations
-from greenworker.execution.scheduling.auto_concurrency.policy import ConcurrencyPolicy
 from greenworker.execution.scheduling.dispatch import Dispatcher
 from greenworker.execution.scheduling.gates.base import Gate
 from greenworker.execution.scheduling.gates.child import ChildGate
@@ -59,12 +65,6 @@ from greenworker.execution.scheduling.scheduler import Scheduler
 from greenworker.execution.scheduling.side_queues.listing import SideQueueListing
 from greenworker.execution.scheduling.stats import Statistics
 from greenworker.execution.state_table import StateTable
-from greenworker.limits.breaker import Breaker, BreakerRule
-from greenworker.limits.client import LimitClient
-from greenworker.limits.keyed import KeyedLimit
-from greenworker.limits.notation import WHOLE_TASK
-from greenworker.limits.rate_limits import RateLimits
-from greenworker.limits.store import LimitStoreOptions
 from greenworker.pool.base import CAPABILITIES, RunState
 from greenworker.pool.slots import JobRun
 from greenworker.protocol.message import Envelope, TaskMessage

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from greenworker.base.observations import BROKEN_RESPONSE, BodyEnded, CallEnded, CallStarted
-from greenworker.execution.scheduling.auto_concurrency.policy import ConcurrencyPolicy
+from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy
 from greenworker.execution.scheduling.stats import Statistics
 from greenworker.protocol.message import TaskMessage
 from tests.support.scheduling.simulated_worker import HELD, STEP, Worker, World, pause

@@ -17,8 +17,8 @@ from greenworker import App
 from greenworker.app.limits import limits_of
 from greenworker.app.services import open_limits
 from greenworker.app.task_keys import named_keys
+from greenworker.broker.limits.notation import LimitKey, parse_max_running, parse_unique
 from greenworker.errors import AppError, EncodeError, SettingsError
-from greenworker.limits.notation import LimitKey, parse_max_running, parse_unique
 from greenworker.settings import load_settings
 
 

@@ -18,10 +18,10 @@ from kombu import Queue
 from kombu.common import Broadcast
 
 from greenworker.app.send.publishers import decode_call
-from greenworker.beat.timetable import periodic_tasks
 from greenworker.broker.publisher import Outgoing
 from greenworker.celery_compat.app import CeleryApp
 from greenworker.settings import load_settings
+from greenworker.worker.beat.timetable import periodic_tasks
 
 AT = datetime(2026, 1, 30, 12, tzinfo=UTC)
 LATER = AT + timedelta(hours=1)

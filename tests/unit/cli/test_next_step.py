@@ -8,11 +8,11 @@ import pytest
 
 from greenworker.cli.next_step import Proposal, as_ini, command_line, propose
 from greenworker.control.checkup import mask_arguments
-from greenworker.diagnosis.facts import Setup
-from greenworker.diagnosis.losses import check_locks, check_losses
-from greenworker.diagnosis.model import max_running
-from greenworker.diagnosis.tasks import summarize_tasks
-from greenworker.diagnosis.vitals import NodeVitals
+from greenworker.control.diagnosis.facts import Setup
+from greenworker.control.diagnosis.losses import check_locks, check_losses
+from greenworker.control.diagnosis.model import max_running
+from greenworker.control.diagnosis.tasks import summarize_tasks
+from greenworker.control.diagnosis.vitals import NodeVitals
 from greenworker.execution.isolation.advice.symptoms import Symptom
 from greenworker.execution.scheduling.tally import Bursts, RunTally
 from tests.support.diagnosis import summary, with_facts

@@ -12,12 +12,12 @@ import redis
 
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.redis.results import RedisResults
+from greenworker.broker.results.groups import GroupStore
+from greenworker.broker.results.record import encode_part
+from greenworker.broker.results.store import ResultsOptions
 from greenworker.broker.sqlite.results import SqliteResults
 from greenworker.execution.chords import Chords
 from greenworker.protocol.message import TaskMessage
-from greenworker.results.groups import GroupStore
-from greenworker.results.record import encode_part
-from greenworker.results.store import ResultsOptions
 
 BODY = {"task": "body", "options": {"task_id": "body"}}
 PART = TaskMessage("part", "part", (), {}, group="g", group_index=0, chord=BODY)

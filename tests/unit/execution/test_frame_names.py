@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
+from greenworker.broker.limits.store import LimitStore
 from greenworker.broker.publisher import Publisher
+from greenworker.broker.results.writer import ResultsWriter
 from greenworker.celery_compat.execution import CeleryExecutor
 from greenworker.celery_compat.tasks import make_interruptible
 from greenworker.execution import executor
@@ -18,8 +20,6 @@ from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.watchdog import preemption
 from greenworker.green.aio.loops import StateSwitcher
 from greenworker.green.aio.runners import StepRunner
-from greenworker.limits.store import LimitStore
-from greenworker.results.writer import ResultsWriter
 
 
 def frame_in(defined: Any) -> Any:

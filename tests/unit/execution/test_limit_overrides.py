@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from greenworker.broker.limits.rate_limits import RateLimits
 from greenworker.errors import NotRegistered
 from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.state_table import StateTable
-from greenworker.limits.rate_limits import RateLimits
 from tests.support.clocks import FakeClock
 from tests.support.execution.fakes import make_app, start_delays
 

@@ -5,8 +5,8 @@ from pkgutil import resolve_name
 import django
 import pytest
 
-from greenworker.catalog.guard import first_missing
-from greenworker.catalog.integrations import INTEGRATIONS
+from greenworker.base.catalog.guard import first_missing
+from greenworker.base.catalog.integrations import INTEGRATIONS
 from greenworker.integrations.registry import DECLINED, Registry
 
 # The job `packages` installs these for their own tests.

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from greenworker.diagnosis.costs import explain, summarize_costs
+from greenworker.control.diagnosis.costs import explain, summarize_costs
 from greenworker.protocol.costs import BOUNDS, MAX_HOSTS, RUN, RUN_KEYS, costs_since, describe_tasks, percentiles, plus
 from greenworker.protocol.message import Envelope
 from greenworker.protocol.waiting import WAITING_SINCE, mark_waiting, parked_since

@@ -13,7 +13,7 @@ WHERE_NEEDED = (
     "asyncio",
     "cronsim",
     "difflib",
-    "greenworker.beat.scheduler",
+    "greenworker.worker.beat.scheduler",
     "greenworker.broker.redis.limits",
     "greenworker.execution.isolation.advice.examinations",
     "greenworker.integrations.django.connections",

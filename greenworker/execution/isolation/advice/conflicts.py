@@ -1,8 +1,9 @@
 """Reports the tasks that share state which separate processes would keep apart.
 
-The watch (``sharing``) sees the project's own assignments. This adds concurrent runs that overwrite the working
+The watch (``shared_state``) sees the project's own assignments. This adds concurrent runs that overwrite the working
 directory or the environment, even inside a library, or that have to take turns with an asyncio loop.
-State that can be made private to a run is not a conflict: see ``execution/isolation/repairs/task_attributes`` and ``run_output``.
+State that can be made private to a run is not a conflict: see ``execution/isolation/repairs/task_attributes`` and
+``run_output``.
 
 Rule: only writes are intercepted, so a task that writes nothing pays nothing. A run counts as using the value that it
 wrote until it ends.

@@ -1,4 +1,4 @@
-"""Checks that all readers of the tasks' code understand this Python. It adds ours to those in execution/shared_state/self_check."""
+"""Checks that all readers of the tasks' code understand this Python. It adds ours to shared_state/self_check."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the watch for shared state (``sharing``) on green runs. Children use ``execution/shared_state/examination``."""
+"""Runs the watch for shared state on green runs. Children use ``execution/shared_state/examination``."""
 
 from __future__ import annotations
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from greenworker.base.host_failures import CERTAIN, INTERRUPTED, host_failure
+from greenworker.broker.limits.verdict import with_causes
+from greenworker.execution.auto_concurrency.policy import Observed
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
 from greenworker.execution.request import Request
-from greenworker.execution.scheduling.auto_concurrency.policy import Observed
-from greenworker.limits.verdict import with_causes
 from greenworker.protocol.display import safe_str
 
 # Parts of an exception's class name or message

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from typing import Any
 
 from greenworker.app.app import App
+from greenworker.broker.results.store import MAX_RESULT_DEPTH
 from greenworker.errors import EncodeError, WorkerLostError
 from greenworker.execution.isolation.children.channel import Packed
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Succeeded
 from greenworker.execution.request import Request
 from greenworker.protocol.serialization import decode, encode
-from greenworker.results.store import MAX_RESULT_DEPTH
 
 logger = logging.getLogger(__name__)
 

@@ -15,11 +15,11 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
+from greenworker.broker.limits.fair import Fairness
+from greenworker.broker.limits.store import SideQueue
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.queue import Lane, Line, QueueOrder, WaitingQueue
 from greenworker.execution.scheduling.stats import TaskStats
-from greenworker.limits.fair import Fairness
-from greenworker.limits.store import SideQueue
 
 # A new key counts as served this many starts ago. As "never", an endless stream of new keys would starve the others.
 HEAD_START = 100

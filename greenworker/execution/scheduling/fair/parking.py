@@ -21,6 +21,8 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from greenworker.base.clock import Clock, Timer
+from greenworker.broker.limits.fair import digest_and_priority
+from greenworker.broker.limits.store import SideQueue
 from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.fair.order import LARGE_FLOW, FairQueue, Flow
@@ -30,8 +32,6 @@ from greenworker.execution.scheduling.scheduler import Backlog, Scheduler
 from greenworker.execution.scheduling.side_queues.listing import SideQueueListing
 from greenworker.execution.scheduling.side_queues.queues import BACKGROUND_BUDGET, SideQueues
 from greenworker.execution.scheduling.stats import TaskStats
-from greenworker.limits.fair import digest_and_priority
-from greenworker.limits.store import SideQueue
 
 REVIEW_INTERVAL = 0.2  # seconds
 DECAY = 1 - REVIEW_INTERVAL  # of a count in each review, so that it covers about a second

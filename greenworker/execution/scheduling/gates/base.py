@@ -6,11 +6,11 @@ import sys
 from collections.abc import Callable, Container
 
 from greenworker.base.records import record
+from greenworker.broker.limits.store import SideQueue
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.pacer import Batch
 from greenworker.execution.scheduling.stats import TaskStats
 from greenworker.execution.scheduling.waits import Wait
-from greenworker.limits.store import SideQueue
 
 
 @record

@@ -21,7 +21,7 @@ BringForward = Callable[[TaskStats, Callable[[list[Request]], Request]], Request
 
 
 class ConcurrencyGate(Gate):
-    """Holds the tasks of a name that is at one of its limits. ``adaptive/`` has the rules that set those."""
+    """Holds the tasks of a name that is at one of its limits. ``auto_concurrency`` has the rules that set those."""
 
     def __init__(
         self, statistics: Statistics, running: Callable[[], Sequence[Request]], bring_forward: BringForward

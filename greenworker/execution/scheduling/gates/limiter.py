@@ -3,8 +3,8 @@
 ``max_running`` and ``timed_limits`` decide when permits are granted, and when messages are fetched for them. Rules:
 
 * No message is forgotten in a side queue. A worker that sets one aside then checks for a free permit. The store refuses
-  to release a permit if messages were set aside since the side queue was last seen empty (limits/store.py). And all
-  workers watch the list of side queues for messages left by a killed worker (execution/scheduling/side_queues).
+  to release a permit if messages were set aside since the side queue was last seen empty (broker/limits/store.py). And
+  all workers watch the list of side queues for messages left by a killed worker (execution/scheduling/side_queues).
 * While a key is known to have no free permit, its messages are set aside without asking the store each time. If that
   cached knowledge is stale, the message only takes a detour, thanks to the previous rule.
 * A task that has not started within HOLD_TIMEOUT gives its permit up, since another worker may be able to use it. It
@@ -27,6 +27,10 @@ from uuid import uuid4
 from greenworker.base.clock import Clock, Timer
 from greenworker.base.records import record
 from greenworker.broker.delivery import Delivery
+from greenworker.broker.limits.breaker import CLOSED, Breaker
+from greenworker.broker.limits.client import LimitClient
+from greenworker.broker.limits.keyed import KeyedLimit
+from greenworker.broker.limits.store import SIDE_QUEUE_PAGE_SIZE, PermitClaim, SideQueue
 from greenworker.errors import EncodeError
 from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.outcome import Failed
@@ -37,10 +41,6 @@ from greenworker.execution.scheduling.side_queues.listing import SideQueueListin
 from greenworker.execution.scheduling.side_queues.queues import SideQueues
 from greenworker.execution.scheduling.stats import TaskStats
 from greenworker.execution.scheduling.waits import LIMIT_STORE, PERMIT
-from greenworker.limits.breaker import CLOSED, Breaker
-from greenworker.limits.client import LimitClient
-from greenworker.limits.keyed import KeyedLimit
-from greenworker.limits.store import SIDE_QUEUE_PAGE_SIZE, PermitClaim, SideQueue
 
 logger = logging.getLogger(__name__)
 

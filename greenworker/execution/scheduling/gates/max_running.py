@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import Any
 
+from greenworker.broker.limits.store import NO_MARK, ClaimResult, PermitClaim, SideQueue
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.gates.limiter import CHECK_DELAY, Limiter, Permit
-from greenworker.limits.store import NO_MARK, ClaimResult, PermitClaim, SideQueue
 
 MAX_CLAIMS = 20  # permits claimed per check, or side queues whose permits a sweep claims in one call
 

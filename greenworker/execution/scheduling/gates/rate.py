@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from greenworker.broker.limits.rate_limits import RateLimits
+from greenworker.broker.limits.store import HORIZON
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.gates.base import Answer, Gate
 from greenworker.execution.scheduling.pacer import Batch
 from greenworker.execution.scheduling.stats import TaskStats
 from greenworker.execution.scheduling.waits import RATE
-from greenworker.limits.rate_limits import RateLimits
-from greenworker.limits.store import HORIZON
 
 
 class RateGate(Gate):

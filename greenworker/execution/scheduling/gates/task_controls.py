@@ -23,6 +23,8 @@ from greenworker.base.clock import backoff
 from greenworker.base.patterns import matches
 from greenworker.base.threads import LoopThread
 from greenworker.broker.delivery import Delivery
+from greenworker.broker.limits.keyed import KeyedLimit
+from greenworker.broker.limits.store import SideQueue, paused_queue
 from greenworker.errors import GreenworkerError, UsageError
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.dispatch import Dispatcher
@@ -31,8 +33,6 @@ from greenworker.execution.scheduling.pacer import Batch
 from greenworker.execution.scheduling.side_queues.queues import SideQueues
 from greenworker.execution.scheduling.stats import TaskStats
 from greenworker.execution.state_table import StateTable
-from greenworker.limits.keyed import KeyedLimit
-from greenworker.limits.store import SideQueue, paused_queue
 from greenworker.protocol.control_state import PAUSE, RUNNING, now
 
 logger = logging.getLogger(__name__)

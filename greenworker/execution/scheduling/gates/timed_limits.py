@@ -24,6 +24,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from greenworker.base.clock import TimerEntry
+from greenworker.broker.limits.breaker import CLOSED, Breaker
+from greenworker.broker.limits.keyed import KeyedLimit
+from greenworker.broker.limits.store import HORIZON, NO_MARK, PermitClaim, SideQueue, StartsClaim
 from greenworker.execution.middleware.breakers import Breakers, RunReport, report_of
 from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
@@ -32,9 +35,6 @@ from greenworker.execution.scheduling.gates.limiter import CHECK_DELAY, Limiter,
 from greenworker.execution.scheduling.pacer import Batch
 from greenworker.execution.scheduling.stats import TaskStats
 from greenworker.execution.scheduling.waits import RATE
-from greenworker.limits.breaker import CLOSED, Breaker
-from greenworker.limits.keyed import KeyedLimit
-from greenworker.limits.store import HORIZON, NO_MARK, PermitClaim, SideQueue, StartsClaim
 
 Item = TypeVar("Item")
 

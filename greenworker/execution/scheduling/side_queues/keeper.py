@@ -26,10 +26,10 @@ from uuid import uuid4
 
 from greenworker.app.services import driver_for
 from greenworker.base.threads import LoopThread
+from greenworker.broker.limits.store import LimitStore, PermitClaim, SideQueue, all_side_queues, forget_after
 from greenworker.errors import GreenworkerError, StateFolderError
 from greenworker.execution.scheduling.side_queues.listing import SideQueueListing
 from greenworker.execution.scheduling.side_queues.queues import SideQueues
-from greenworker.limits.store import LimitStore, PermitClaim, SideQueue, all_side_queues, forget_after
 from greenworker.settings.model import Settings
 
 logger = logging.getLogger(__name__)

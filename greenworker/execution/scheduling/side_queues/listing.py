@@ -11,11 +11,11 @@ import math
 from collections.abc import Callable, Sequence
 
 from greenworker.base.clock import Clock, Timer
+from greenworker.broker.limits.client import LimitClient
+from greenworker.broker.limits.store import ANY_AGE, IN_USE_AFTER, LimitStore, SideQueue, all_side_queues
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Stage
 from greenworker.execution.scheduling.side_queues.queues import SideQueues
-from greenworker.limits.client import LimitClient
-from greenworker.limits.store import ANY_AGE, IN_USE_AFTER, LimitStore, SideQueue, all_side_queues
 
 SWEEP_INTERVAL = 1.0  # seconds; such a sweep covers the side queues that were marked since the last
 FULL_SWEEP_INTERVAL = 5.0  # seconds at most; it finds the messages that have returned from a stopped worker

@@ -29,6 +29,7 @@ from typing import Protocol
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.clock import Clock, Timer
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
+from greenworker.broker.limits.store import SideQueue
 from greenworker.broker.mover import Mover
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.purger import Purger, QueueUnavailableError
@@ -36,7 +37,6 @@ from greenworker.broker.replacer import Fate
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.request import Request
 from greenworker.execution.settlement import Settler
-from greenworker.limits.store import SideQueue
 from greenworker.protocol.waiting import mark_waiting
 from greenworker.settings.model import Settings
 

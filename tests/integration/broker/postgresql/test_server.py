@@ -15,9 +15,9 @@ import pytest
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import make_driver
+from greenworker.broker.limits.store import LimitStoreOptions, PermitClaim
 from greenworker.broker.postgresql import health
 from greenworker.errors import BrokerError
-from greenworker.limits.store import LimitStoreOptions, PermitClaim
 from tests.conftest import skip_or_fail
 from tests.support import speed
 from tests.support.broker.amqp_scenes import number_of

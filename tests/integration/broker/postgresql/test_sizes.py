@@ -12,12 +12,12 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.history import Chunk
+from greenworker.broker.limits.store import NO_MARK, BurstSwap, LimitStoreOptions, PermitClaim, SideQueue, StartsClaim
 from greenworker.broker.publisher import PublisherOptions
+from greenworker.broker.results.record import Part, make_record, part_record
+from greenworker.broker.results.store import ResultsOptions
 from greenworker.broker.task_stores import StartRecord
-from greenworker.limits.store import NO_MARK, BurstSwap, LimitStoreOptions, PermitClaim, SideQueue, StartsClaim
 from greenworker.protocol.results import SUCCESS, ResultMeta
-from greenworker.results.record import Part, make_record, part_record
-from greenworker.results.store import ResultsOptions
 from tests.support.polling import wait_until
 from tests.support.servers.postgres import query
 

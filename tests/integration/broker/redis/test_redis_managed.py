@@ -13,9 +13,9 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.redis.connection import open_redis_connection
 from greenworker.broker.redis.scripts import Script
+from greenworker.broker.results.store import ResultsOptions
 from greenworker.errors import BrokerError, ResultsError
 from greenworker.protocol.results import ResultMeta
-from greenworker.results.store import ResultsOptions
 from tests.conftest import skip_or_fail
 from tests.support.broker.redis_scenes import Consumer
 from tests.support.scene import Scene

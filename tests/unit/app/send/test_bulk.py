@@ -11,9 +11,9 @@ import pytest
 
 from greenworker import App, BulkError
 from greenworker.app.send.bulk import CHUNK
+from greenworker.broker.limits.store import ClaimResult, LimitStore, PermitClaim
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError, LimitStoreError, PublishError
-from greenworker.limits.store import ClaimResult, LimitStore, PermitClaim
 from greenworker.settings.model import SecuritySettings
 from tests.support.app.recording import Project, RecordingPublisher
 

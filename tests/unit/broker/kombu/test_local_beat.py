@@ -10,8 +10,8 @@ import pytest
 from kombu import Connection
 
 from greenworker.app.app import App
-from greenworker.beat.scheduler import Scheduler, beat_store
 from greenworker.settings import load_settings
+from greenworker.worker.beat.scheduler import Scheduler, beat_store
 from tests.support.clocks import FakeClock
 from tests.support.polling import wait_until
 from tests.support.worker import write_ini

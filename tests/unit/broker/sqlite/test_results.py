@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 from greenworker.app.services import results_store
+from greenworker.broker.results.store import NullResults, ResultsOptions, ResultStore
 from greenworker.broker.sqlite.results import SqliteResults
 from greenworker.errors import EncodeError, ResultsError, ResultTimeoutError, SettingsError, StateFolderError
 from greenworker.protocol.results import FAILURE, RETRY, REVOKED, STARTED, SUCCESS, ResultMeta
-from greenworker.results.store import NullResults, ResultsOptions, ResultStore
 from greenworker.settings.model import Settings
 from tests.support import speed
 from tests.support.greenproc import GREEN_POOLS, run_patched

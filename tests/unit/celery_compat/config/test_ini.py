@@ -19,12 +19,12 @@ from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
 from greenworker.base.clock import SystemClock
-from greenworker.beat.timetable import periodic_tasks
 from greenworker.celery_compat.app import CeleryApp
 from greenworker.celery_compat.config.ini import for_ini
 from greenworker.execution.isolation.modes import Modes
 from greenworker.settings import Settings, load_settings
 from greenworker.settings.printing import given_text
+from greenworker.worker.beat.timetable import periodic_tasks
 
 TASKS = {"shop.mail": {}, "shop.log": {"queue": "mail"}, "shop.log2": {}, "shop.print": {"priority": 2}}
 

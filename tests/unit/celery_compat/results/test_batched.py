@@ -13,12 +13,12 @@ from celery import Celery
 from celery.result import AsyncResult
 from celery.utils.dispatch import Signal
 
+from greenworker.broker.results.writer import BATCH
 from greenworker.celery_compat.app import CeleryApp, FlaskTaskContexts
 from greenworker.celery_compat.fast_path import may_read_result
 from greenworker.celery_compat.requests import CeleryRequest
 from greenworker.celery_compat.results.batched import DocumentWriter, document_writer
 from greenworker.protocol.message import TaskMessage, encode_task
-from greenworker.results.writer import BATCH
 from greenworker.settings import load_settings
 from tests.support.execution.fakes import RecordingSource, make_delivery
 

@@ -10,9 +10,9 @@ from greenworker.app.remote.survey import CELERY, NodeReport
 from greenworker.broker.health import ServerHealth
 from greenworker.cli import doctor_report
 from greenworker.cli.main import run
-from greenworker.diagnosis.model import Deployment, Queue
-from greenworker.diagnosis.queues import check_consumers
-from greenworker.diagnosis.tasks import summarize_tasks
+from greenworker.control.diagnosis.model import Deployment, Queue
+from greenworker.control.diagnosis.queues import check_consumers
+from greenworker.control.diagnosis.tasks import summarize_tasks
 from greenworker.errors import BrokerError
 from tests.support.diagnosis import summary, with_facts
 from tests.support.servers.rabbitmq import free_port
@@ -34,7 +34,7 @@ def test_a_schedule_that_cannot_be_read_is_not_checked(embedded, capsys, monkeyp
     def fail(*_):
         raise BrokerError("no such table")
 
-    monkeypatch.setattr("greenworker.beat.report.periodic_tasks", fail)
+    monkeypatch.setattr("greenworker.worker.beat.report.periodic_tasks", fail)
     assert unknown_findings(capsys) == ["The periodic tasks were not checked: no such table"]
 
 

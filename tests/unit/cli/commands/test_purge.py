@@ -9,8 +9,8 @@ import pytest
 
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import make_driver
+from greenworker.broker.limits.store import SIDE_QUEUE_PAGE_SIZE, LimitStoreOptions, SideQueue
 from greenworker.cli.main import run
-from greenworker.limits.store import SIDE_QUEUE_PAGE_SIZE, LimitStoreOptions, SideQueue
 
 
 class Terminal(io.StringIO):

@@ -13,9 +13,9 @@ from greenworker import App
 from greenworker.app.limits import limits_of
 from greenworker.app.remote.backlog_by_key import ParkingKeys, _since_parked
 from greenworker.app.task_keys import label_of
+from greenworker.broker.limits.store import SideQueue
 from greenworker.broker.publisher import Outgoing
 from greenworker.execution.middleware.task_keys import MAX_BATCHES, KeyCounts
-from greenworker.limits.store import SideQueue
 from greenworker.protocol.message import TaskMessage, encode_task
 
 VALUES = [

@@ -10,12 +10,12 @@ import pytest
 from greenworker import App
 from greenworker.app.context import TaskContext
 from greenworker.app.send.unique import add_lock
+from greenworker.broker.limits.client import LimitClient
+from greenworker.broker.limits.store import LimitStoreOptions, PermitClaim
 from greenworker.broker.sqlite.limits import SqliteLimits
 from greenworker.errors import Retry
 from greenworker.execution.middleware.unique import UniqueLocks
 from greenworker.execution.outcome import Outcome, Retried, Succeeded
-from greenworker.limits.client import LimitClient
-from greenworker.limits.store import LimitStoreOptions, PermitClaim
 from greenworker.protocol.locks import LOCK_HEADER
 from greenworker.settings import Settings
 from tests.support.clocks import FakeClock

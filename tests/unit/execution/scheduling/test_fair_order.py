@@ -6,13 +6,13 @@ import itertools
 import random
 from dataclasses import replace
 
+from greenworker.broker.limits.fair import Fairness
+from greenworker.broker.limits.notation import parse_fair
+from greenworker.execution.auto_concurrency.task_state import TaskState
 from greenworker.execution.request import Request
-from greenworker.execution.scheduling.auto_concurrency.task_state import TaskState
 from greenworker.execution.scheduling.fair.order import HEAD_START, FairQueue
 from greenworker.execution.scheduling.queue import QueueOrder
 from greenworker.execution.scheduling.stats import TaskStats
-from greenworker.limits.fair import Fairness
-from greenworker.limits.notation import parse_fair
 from tests.support.execution.fakes import make_request
 
 KEY = parse_fair("here", "per argument customer", lambda customer: None)

@@ -12,6 +12,10 @@ from typing import Any
 import pytest
 
 from greenworker.broker.delivery import Delivery, QueueSpec
+from greenworker.broker.limits.client import LimitClient
+from greenworker.broker.limits.keyed import KeyedLimit
+from greenworker.broker.limits.notation import parse_max_running
+from greenworker.broker.limits.store import SIDE_QUEUE_PAGE_SIZE, LimitStoreOptions, PermitClaim, SideQueue
 from greenworker.broker.sqlite.limits import SqliteLimits
 from greenworker.errors import LimitStoreError
 from greenworker.execution.ledger import Ledger
@@ -23,10 +27,6 @@ from greenworker.execution.scheduling.pacer import Batch
 from greenworker.execution.scheduling.side_queues.listing import FULL_SWEEP_INTERVAL, SideQueueListing
 from greenworker.execution.scheduling.side_queues.queues import BACKGROUND_BUDGET
 from greenworker.execution.scheduling.waits import LIMIT_STORE
-from greenworker.limits.client import LimitClient
-from greenworker.limits.keyed import KeyedLimit
-from greenworker.limits.notation import parse_max_running
-from greenworker.limits.store import SIDE_QUEUE_PAGE_SIZE, LimitStoreOptions, PermitClaim, SideQueue
 from greenworker.protocol.message import Envelope
 from greenworker.worker.timer import HeapTimer
 from tests.support.clocks import FakeClock

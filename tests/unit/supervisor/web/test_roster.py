@@ -8,8 +8,8 @@ import pytest
 
 from greenworker.base.units import DAY, HOUR
 from greenworker.control.cluster import Change
-from greenworker.diagnosis.model import PROBLEM, RECENT, WARNING
-from greenworker.diagnosis.processes import SupervisorStatus, check_processes
+from greenworker.control.diagnosis.model import PROBLEM, RECENT, WARNING
+from greenworker.control.diagnosis.processes import SupervisorStatus, check_processes
 from greenworker.supervisor.web import roster
 from greenworker.supervisor.web.replies import describe_replies
 

@@ -10,9 +10,9 @@ import pytest
 
 from greenworker.base.host_failures import INTERRUPTED
 from greenworker.base.observations import CallEnded, CallStarted
+from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy, Observed
 from greenworker.execution.isolation.advice.symptoms import BAD_HOST, symptom_of
 from greenworker.execution.outcome import Failed
-from greenworker.execution.scheduling.auto_concurrency.policy import ConcurrencyPolicy, Observed
 from greenworker.integrations.calls.observer import failure_in
 
 ERRORS = {

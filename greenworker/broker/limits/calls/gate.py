@@ -1,0 +1,238 @@
+"""Makes the calls of one process wait for their turn, and tells the arbiter when they end.
+
+Rules:
+
+* Any thread may call it, and so may a finalizer. It takes no lock, and each step is one operation in C.
+* A time limit may raise between any two steps. Whatever a run then leaves open is closed after that run's end.
+* The calls of a thread that has outlived its run are limited too. Such a call ends by itself, or if it is left unread.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+from types import FrameType
+from typing import Any
+
+from greenworker.base.current import CurrentRun, current_run
+from greenworker.broker.limits.calls.rules import HostRules
+from greenworker.broker.limits.calls.unread import ABANDONED_AFTER, OpenResponses, Reading
+
+logger = logging.getLogger(__name__)
+
+# The messages to the arbiter. Each is a tuple of its kind, the number of the call, and what the comment lists.
+ASK = 0  # the host, the id of the run, the numbers of the enclosing calls, and the two flags of a line's Call
+UNREAD = 1  # its response is open, and the task is not reading it
+END = 2  # it has ended, or has given up waiting
+Send = Callable[[tuple[Any, ...]], object]
+
+MAX_ENCLOSING = 8
+OWN_MODULES = ("kombu.", "celery.backends.")  # they reach brokers and result backends, such as SQS and S3
+STARTED_BY = "greenworker_run"  # an attribute of a native thread, like the next
+STARTED_WITHIN = "greenworker_enclosing_calls"
+
+# The calls that this thread or coroutine has begun, or that were open when it was started
+_ENCLOSING: ContextVar[tuple[int, ...]] = ContextVar("greenworker_enclosing_calls", default=())
+
+
+class Turn:
+    """A call that may go ahead. It counts until ``end``."""
+
+    def __init__(self, gate: CallGate, number: int) -> None:
+        self.number = number
+        self._gate = gate
+
+    @property
+    def has_ended(self) -> bool:
+        return not self._gate.is_open(self.number)
+
+    def note_answer(self, reading: Reading) -> None:
+        """Say that its response has arrived, and that the task has yet to read it."""
+        self._gate.note_answer(self.number, reading)
+
+    def end(self) -> None:
+        """Idempotent."""
+        self._gate.end(self.number)
+
+    __del__ = end
+
+
+class CallGate:
+    """``in_hub`` calls a function where it may use the locks of ``threading``, from any thread."""
+
+    def __init__(self, rules: HostRules, send: Send, in_hub: Callable[[Callable[[], Any]], Any]) -> None:
+        self._rules = rules
+        self._send = send
+        self._in_hub = in_hub
+        self._pid = os.getpid()  # a process that a task forks has no way to the arbiter
+        self._next_number = itertools.count().__next__
+        self._runs: dict[int, int] = {}  # by the number of each call that waits or runs: the id of its run
+        self._numbers: dict[int, set[int]] = {}  # the other way round
+        self._wakers: dict[int, Callable[[], object]] = {}  # of those that wait
+        self._answered: set[int] = set()
+        self._responses = OpenResponses()
+        self._follows_threads = False
+        self._has_warned = False
+
+    def is_limited(self, host: str) -> bool:
+        """Return whether the caller has to wait for its turn at ``host``, which is ``name:port``."""
+        if os.getpid() != self._pid or self._rules.find(host) is None or self._run() is None:
+            return False
+        frame: FrameType | None = sys._getframe()
+        while frame is not None and not frame.f_globals.get("__name__", "").startswith(OWN_MODULES):
+            frame = frame.f_back
+        return frame is None
+
+    def wait(self, host: str, *, counts_as_running: bool = True) -> Turn:
+        """Wait for a turn at a host that ``is_limited``."""
+        turn = Turn(self, self._next_number())
+        message = self._prepare(turn.number, host, counts_as_running)
+
+        def wait_in_hub() -> None:
+            granted = threading.Event()
+            self._ask(message, granted.set)
+            granted.wait()
+
+        try:
+            self._in_hub(wait_in_hub)
+        except BaseException:
+            turn.end()
+            raise
+        return turn
+
+    async def wait_async(self, host: str) -> Turn:
+        """Like ``wait``, in a coroutine of asyncio or trio."""
+        turn = Turn(self, self._next_number())
+        granted, wake = _async_event()
+        try:
+            self._ask(self._prepare(turn.number, host, True), wake)
+            await granted.wait()
+        except BaseException:
+            turn.end()
+            raise
+        return turn
+
+    def _prepare(self, number: int, host: str, counts_as_running: bool) -> tuple[Any, ...]:
+        run = self._run()
+        run_id = 0 if run is None or run.ended else id(run)
+        self._runs[number] = run_id
+        self._numbers.setdefault(run_id, set()).add(number)
+        enclosing = self._enclosing()
+        _ENCLOSING.set((*enclosing, number))
+        may_serve_any_run = not run_id or current_run() is None
+        return ASK, number, host, run_id, enclosing, counts_as_running, may_serve_any_run
+
+    def _enclosing(self) -> tuple[int, ...]:
+        numbers = _ENCLOSING.get()
+        if not numbers and self._follows_threads:
+            numbers = getattr(threading.current_thread(), STARTED_WITHIN, ())
+        return tuple(filter(self.is_open, numbers))[-MAX_ENCLOSING:]
+
+    def _ask(self, message: tuple[Any, ...], wake: Callable[[], object]) -> None:
+        self._wakers[message[1]] = wake
+        self._send(message)
+        if not self._pid:  # it has just been opened
+            self.on_granted(message[1])
+
+    def on_granted(self, number: int) -> None:
+        """Let a call go ahead."""
+        if (wake := self._wakers.pop(number, None)) is not None:
+            with suppress(RuntimeError):  # its event loop has been closed
+                wake()
+
+    def is_open(self, number: int) -> bool:
+        """Return whether a call is waiting or running."""
+        return number in self._runs
+
+    def note_answer(self, number: int, reading: Reading) -> None:
+        """See Turn."""
+        if self.is_open(number):
+            self._answered.add(number)
+            self._responses.add(number, reading, time.monotonic())
+
+    def report_unread(self) -> None:
+        """Call this regularly, from one thread."""
+        now = time.monotonic()
+        for number in self._responses.take_unread(now):
+            if self._runs.get(number):
+                self._send((UNREAD, number))
+            else:
+                self.end(number)
+        for number in self._responses.abandoned(now):
+            self.end(number)
+            if self._wakers and not self._has_warned:
+                self._has_warned = True
+                logger.warning(
+                    "A response has been open for %g s without a read, so it stops counting for max_running of its "
+                    "section [host]. If its task waits for a lock or a connection meanwhile, read or close it first",
+                    ABANDONED_AFTER,
+                )
+
+    def end(self, number: int) -> None:
+        """See Turn."""
+        run_id = self._runs.get(number)
+        if run_id is None or os.getpid() != self._pid:
+            return
+        self._send((END, number))
+        self._runs.pop(number, None)
+        self._wakers.pop(number, None)
+        self._answered.discard(number)
+        self._responses.discard(number)
+        numbers = self._numbers.get(run_id, set())
+        numbers.discard(number)
+        if not numbers:
+            self._numbers.pop(run_id, None)
+
+    def end_run(self, run: object) -> None:
+        """End the calls that a run has left open. Its threads keep their places in line, and their active calls."""
+        for number in tuple(self._numbers.pop(id(run), ())):
+            if number in self._answered and not self._responses.is_being_read(number):
+                self.end(number)
+            elif self.is_open(number):
+                self._runs[number] = 0
+                if number not in self._wakers and number not in self._answered:  # perhaps no thread awaits it
+                    self._responses.add(number, Reading(is_in_read=True), time.monotonic())
+
+    def open(self) -> None:
+        """Let all calls go ahead from now on, because the arbiter is gone."""
+        self._pid = 0
+        for number in tuple(self._wakers):
+            self.on_granted(number)
+
+    def follow_threads(self) -> None:
+        """Limit the native threads that tasks start. Unlike green ones, they do not inherit their starter's context."""
+        self._follows_threads = True
+        start = threading.Thread.start
+
+        def start_for_run(thread: threading.Thread) -> None:
+            setattr(thread, STARTED_BY, self._run())
+            setattr(thread, STARTED_WITHIN, self._enclosing())
+            start(thread)
+
+        threading.Thread.start = start_for_run  # type: ignore[method-assign, assignment]
+
+    def _run(self) -> CurrentRun | None:
+        run = current_run()
+        return getattr(threading.current_thread(), STARTED_BY, None) if run is None and self._follows_threads else run
+
+
+def _async_event() -> tuple[Any, Callable[[], object]]:
+    """Return an event for the running coroutine, and a function that sets it from any thread."""
+    import asyncio  # imported lazily: most workers have no coroutines
+
+    try:
+        call_soon = asyncio.get_running_loop().call_soon_threadsafe
+        event: Any = asyncio.Event()
+    except RuntimeError:  # httpx also runs under trio
+        trio = sys.modules["trio"]
+        call_soon = trio.lowlevel.current_trio_token().run_sync_soon
+        event = trio.Event()
+    return event, partial(call_soon, event.set)

@@ -1,0 +1,246 @@
+"""Rate limits: how long a task's next start must wait, per worker or across the cluster.
+
+The scheduler never blocks on the shared store. It reserves the starts for the next half second
+(broker/limits/store.py), and requests more while it uses them. So a backlog drains at the full rate, however many
+workers share it.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import random
+from collections import deque
+from collections.abc import Callable
+
+from greenworker.base.clock import Clock
+from greenworker.broker.limits.client import LimitClient
+from greenworker.broker.limits.notation import parse_rate
+from greenworker.broker.limits.store import HORIZON, Starts, StartsClaim
+
+POLL_INTERVAL = HORIZON / 5  # seconds between calls to the store while requests are waiting
+RETRY_DELAY = 1.0  # the same, after a failed call
+SMOOTHING = 0.95  # the weight of history in the pace estimate: roughly the last twenty replies count
+CATCH_UP = 0.2  # seconds by which starts may be late, as in a busy event loop, without lowering the rate
+LATE_SHARE = 0.1  # of the interval, for which a start of a slow cluster-wide rate can still be taken
+ROUNDING = 1e-6  # seconds
+
+
+class RateLimits:
+    """The rate limits of all tasks. The loop writes ``by_task``, and it is read for every message."""
+
+    def __init__(
+        self,
+        make_shared: Callable[[str, float], SharedRate] | None = None,
+        live_nodes: Callable[[], int] = lambda: 1,
+        processes: int = 1,
+    ) -> None:
+        """``make_shared`` creates a task's cluster-wide rate.
+
+        Without it, such a rate is divided evenly among ``live_nodes``. Every other rate is divided among ``processes``.
+        """
+        self.by_task: dict[str, Rate] = {}
+        self._make_shared = make_shared
+        self._live_nodes = live_nodes
+        self._processes = processes
+        self._shared: set[str] = set()  # tasks with a cluster-wide rate
+        self._configured: dict[str, tuple[float | None, str, int]] = {}  # task -> starts per second, budget, burst
+        self._budgets: dict[str, Rate] = {}  # the limits that several tasks have together
+
+    def configure(self, task_name: str, rate: str | float | None, budget: str, burst: int) -> None:
+        """While this task has ``rate``, give it one limit with the others of ``budget``. Call this before ``limit``."""
+        if budget or burst > 1:
+            self._configured[task_name] = parse_rate(rate), budget, burst
+
+    def share(self, task_name: str) -> None:
+        """Make this task's rate limit cluster-wide, whatever its value. Call this before ``limit``."""
+        self._shared.add(task_name)
+
+    def is_shared(self, task_name: str) -> bool:
+        """Return whether this task has a cluster-wide rate limit."""
+        return task_name in self._shared and task_name in self.by_task
+
+    def limit(self, task_name: str, rate: str | float | None) -> None:
+        """Set a task's rate limit, or remove it with None. Raises ValueError for an invalid rate."""
+        starts = parse_rate(rate)
+        if starts is None:
+            self.by_task.pop(task_name, None)
+            return
+        limit = self.by_task.get(task_name)
+        configured, budget, _ = self._configured.get(task_name, (None, "", 1))
+        if budget and starts == configured:
+            if budget not in self._budgets:
+                self._budgets[budget] = self._make(task_name, starts, f"[{budget}]")
+            self.by_task[task_name] = self._budgets[budget]
+        elif isinstance(limit, SharedRate) and limit is not self._budgets.get(budget):
+            limit.change(starts)
+        elif limit is None or limit.rate != starts:  # a reconnect must not grant an extra start
+            self.by_task[task_name] = self._make(task_name, starts, task_name)
+
+    def forget_parked(self) -> None:
+        """Forget the starts planned for parked tasks, which may have been deleted on the broker.
+
+        Tasks parked from now on do not wait behind them.
+        """
+        for limit in self.by_task.values():
+            limit.forget_parked()
+
+    def _make(self, task_name: str, starts: float, stored_name: str) -> Rate:
+        limit: Rate
+        if task_name not in self._shared:
+            limit = TokenBucket(starts, lambda: self._processes)
+        elif self._make_shared is None:
+            limit = TokenBucket(starts, self._live_nodes)
+        else:
+            limit = self._make_shared(stored_name, starts)
+        _, _, limit.burst = self._configured.get(task_name, (None, "", 1))
+        return limit
+
+
+class Rate:
+    """Allows ``rate`` evenly spaced starts per second, and a ``burst`` of them after a quiet time.
+
+    Times are monotonic. The scheduler calls ``delay`` and ``take`` with its lock, and the loop the other methods.
+    """
+
+    def __init__(self, rate: float) -> None:
+        self.rate = rate
+        self.burst = 1
+        self._next_parked = 0.0
+
+    @property
+    def interval(self) -> float:
+        """The seconds between starts in this worker."""
+        raise NotImplementedError
+
+    def delay(self, now: float, waiting: int) -> float:
+        """Return the seconds until the next of ``waiting`` tasks may start, or 0 or less if it may now."""
+        raise NotImplementedError
+
+    def take(self, now: float, received_at: float) -> None:
+        """Count the start of a task for which ``delay`` has just returned no delay."""
+        raise NotImplementedError
+
+    def park(self, now: float, waiting: int) -> float:
+        """Return the seconds to park a task on the broker, so that it is back when ``waiting`` others have started.
+
+        Each parked task waits longer than the previous one. With equal delays they would all return together, and most
+        would have to be parked again.
+        """
+        due = max(now + waiting * self.interval, self._next_parked)
+        self._next_parked = due + self.interval
+        return due - now
+
+    def forget_parked(self) -> None:
+        """See RateLimits.forget_parked."""
+        self._next_parked = 0.0
+
+
+class TokenBucket(Rate):
+    """A rate of this worker. ``worker_count`` returns the number of workers that currently divide it."""
+
+    def __init__(self, rate: float, worker_count: Callable[[], int] = lambda: 1) -> None:
+        super().__init__(rate)
+        self._worker_count = worker_count
+        self._next = self._delayed_until = -math.inf
+
+    @property
+    def interval(self) -> float:
+        return max(1, self._worker_count()) / self.rate
+
+    def delay(self, now: float, waiting: int) -> float:
+        credit = max(0.0, self.burst / self.rate - self.interval)
+        delay = self._next - credit - now - ROUNDING
+        if delay > 0:
+            self._delayed_until = now + delay
+        return delay
+
+    def take(self, now: float, received_at: float) -> None:
+        has_waited_for_rate = now < self._delayed_until + 2 * CATCH_UP
+        earliest = max(now - CATCH_UP, received_at) if has_waited_for_rate else now
+        self._next = max(self._next, earliest) + self.interval
+
+
+class SharedRate(Rate):
+    """A cluster-wide rate, whose starts the limit store hands out. ``on_granted`` is called when some have arrived."""
+
+    def __init__(
+        self,
+        name: str,
+        rate: float,
+        *,
+        calls: LimitClient,
+        clock: Clock,
+        call_soon: Callable[[Callable[[], None]], None],
+        on_granted: Callable[[], None],
+    ) -> None:
+        super().__init__(rate)
+        self._name = name
+        self._client = calls
+        self._clock = clock
+        self._call_soon = call_soon
+        self._on_granted = on_granted
+        self._starts: deque[float] = deque()  # granted and not yet taken
+        self._taken = 0  # since one was last left unused, which is lost to all workers
+        self._ask_at = 0.0  # infinite while a question is on its way
+        self._seconds = 1.0 / rate  # recent waiting time
+        self._granted = 1.0  # the starts granted in it
+        self._last_at: float | None = None  # when the last reply arrived, if requests were still waiting afterwards
+
+    def change(self, rate: float) -> None:
+        """Change the rate, also for the requests that are already waiting."""
+        if rate != self.rate:
+            self.rate = rate
+            self._seconds = 1.0 / rate
+            self._granted = 1.0
+            if self._ask_at < math.inf:
+                self._ask_at = 0.0
+
+    @property
+    def interval(self) -> float:
+        """That is an estimate, because other workers use part of the rate."""
+        return self._seconds / self._granted
+
+    def delay(self, now: float, waiting: int) -> float:
+        starts = self._starts
+        while starts and starts[0] < now - max(HORIZON, LATE_SHARE / self.rate):
+            starts.popleft()
+            self._taken = 0
+        missing = waiting - len(starts)
+        runs_out = not starts or starts[-1] < now + POLL_INTERVAL
+        if missing > 0 and runs_out and now >= self._ask_at:
+            if now > self._ask_at + RETRY_DELAY:  # the tasks have been waiting for something else
+                self._last_at = None
+            self._ask_at = math.inf
+            ask = functools.partial(self._ask, min(missing, self.burst + self._taken), missing)
+            self._call_soon(functools.partial(self._client.call, ask))
+        return starts[0] - now - ROUNDING if starts else self._ask_at - now
+
+    def take(self, now: float, received_at: float) -> None:
+        self._starts.popleft()
+        self._taken += 1
+
+    def _ask(self, wanted: int, missing: int) -> None:
+        """Call the store. Runs in the LimitClient thread."""
+        starts: Starts | None = None
+        try:
+            [starts] = self._client.store.reserve_all([StartsClaim(self._name, self.rate, wanted, self.burst)])
+        finally:
+            self._call_soon(functools.partial(self._on_reply, starts, wanted, missing))
+
+    def _on_reply(self, starts: Starts | None, wanted: int, missing: int) -> None:
+        now = self._clock.monotonic()
+        if starts is None:
+            self._last_at = None
+            pause = RETRY_DELAY
+        else:
+            self._starts.extend([now + starts.delay + number / self.rate for number in range(starts.count)])
+            if self._last_at is not None:
+                self._seconds = self._seconds * SMOOTHING + now - self._last_at
+                self._granted = self._granted * SMOOTHING + starts.count
+            self._last_at = now if missing > starts.count else None
+            free_in = starts.delay + starts.count / self.rate - HORIZON
+            pause = 0.0 if starts.count == wanted else max(POLL_INTERVAL, free_in)
+        # Add jitter, or one worker could always ask right after another that has taken all the starts.
+        self._ask_at = now + pause * random.uniform(0.5, 1.0)
+        self._on_granted()

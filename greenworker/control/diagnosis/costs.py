@@ -1,0 +1,128 @@
+"""Says what limits a task name, and what would help, from the parts of its run time (``protocol/costs``)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import field
+
+from greenworker.base.records import record
+from greenworker.control.diagnosis.wire import read
+from greenworker.protocol.costs import PARTS, REST, CostsByName, describe_tasks, sum_by_name
+
+MIN_RUNS = 5  # a first run also imports and connects
+BUSY_RUNS = 10
+MIN_RUN_TIME = 0.005  # seconds; in a shorter run, the worker's own overhead matters more than any part
+MIN_SHARE = 0.4  # of the run time; no smaller part is called the limit
+MANY_QUERIES = 20  # in one run
+SLOW_QUERY = 0.01  # seconds
+ADVICE = {
+    "cpu": "It computes for {share}. Only more cores or faster code can help, not more tasks at once.",
+    "database": "It spends {share} in the database: {queries}",
+    "calls": "It spends {share} in calls{whom}. If it waits for slots and the service has room, run more at once.",
+    "limited": "It spends {share} in calls{whom}, where they wait for {section}. More tasks at once cannot help.",
+    "failing": "It spends {share} in calls{whom}, and most of its runs fail or are retried. Look at their errors.",
+    "connection": (
+        "It spends {share} getting a connection. If it waits for a pool and the server has room, enlarge the pool; if "
+        "it connects for each run, reuse the connection."
+    ),
+    "loop": (
+        "It waits for the event loop for {share}, which is busy mostly with {heaviest}. If there are idle "
+        "cores, raise --processes."
+    ),
+    "core": "It waits for a core for {share}. Add cores or raise the CPU limit; more tasks at once cannot help.",
+    REST: "It spends {share} on other waits, such as sleeping, locks, Redis or subprocesses.",
+}
+
+
+@record
+class CostSummary:
+    """Where the ``seconds`` of a task name's finished runs have gone: see ``protocol/costs``."""
+
+    name: str = ""
+    seconds: float = 0.0
+    runs: int = 0
+    failed: int = 0
+    retried: int = 0
+    run_p50: float | None = None
+    run_p95: float | None = None
+    wait_p50: float | None = None
+    wait_p95: float | None = None
+    stamped: int = 0
+    parts: Mapping[str, float | None] = field(default_factory=dict)  # None if a part is not measured
+    queries: int | None = None
+    hosts: Mapping[str, float] = field(default_factory=dict)  # the slowest first
+
+    def part(self, name: str) -> float:
+        return self.parts.get(name) or 0.0
+
+    @property
+    def unhindered_seconds(self) -> float:
+        """The time that its runs would have taken with a core and the event loop to themselves."""
+        return self.seconds - self.part("loop") - self.part("core")
+
+    @property
+    def computes(self) -> bool:
+        return self.runs >= MIN_RUNS and self.part("cpu") > self.unhindered_seconds / 2
+
+
+def summarize_costs(reports: Iterable[CostsByName]) -> list[CostSummary]:
+    """Add up the reports of several nodes. The task name that has taken the most time comes first."""
+    return [read(CostSummary, row) for row in describe_tasks(sum_by_name(reports))]
+
+
+def explain(task: CostSummary, green_tasks: Sequence[CostSummary], section: str | None = None) -> str | None:
+    """Return a sentence or two about the largest part of a task's time, or None if no part stands out.
+
+    ``section`` is the ``[host PATTERN]`` that holds its calls back.
+    """
+    if all(task.parts[part] is None for part in PARTS):
+        return None
+    if task.runs < MIN_RUNS or task.seconds < task.runs * MIN_RUN_TIME:
+        return None
+    part = max(task.parts, key=task.part)
+    seconds = task.part(part)
+    if seconds < task.seconds * MIN_SHARE:
+        return None
+    if part == REST and task.parts["calls"] is None:
+        return None  # the rest may well be calls
+    host, host_seconds = next(iter(task.hosts.items()), ("", 0.0))
+    if part == "calls" and task.failed + task.retried > task.runs / 2:
+        part = "failing"
+    elif part == "calls" and section is not None:
+        part = "limited"
+    return ADVICE[part].format(
+        section=section,
+        share=f"{100 * min(1.0, seconds / task.seconds):.0f} % of its time",
+        heaviest=max([task, *green_tasks], key=lambda each: each.part("cpu")).name,
+        whom=f", mostly to {host}" if host_seconds > seconds / 2 else "",
+        queries=_describe_queries(task),
+    )
+
+
+def runs_per_core(task: CostSummary, typical_run: Sequence[float] | None) -> int | None:
+    """Like ``runs_at_once``, but return None unless the name is busy."""
+    return runs_at_once(task, typical_run) if task.runs >= BUSY_RUNS else None
+
+
+def runs_at_once(task: CostSummary, typical_run: Sequence[float] | None) -> int | None:
+    """Return how many runs at once would fill a core, or None unless the name mostly waits.
+
+    ``typical_run`` is the CPU time and the wait of a warm run in a child. Its CPU time is too high while most runs are
+    examined. The mean of all runs is too high if it includes imports. So the lower one counts.
+    """
+    if not task.runs or task.seconds < task.runs * MIN_RUN_TIME:
+        return None
+    mean_cpu = task.part("cpu") / task.runs
+    cpu, waited = typical_run or (mean_cpu, task.unhindered_seconds / task.runs - mean_cpu)
+    if mean_cpu:  # it is 0 without the time breakdown
+        cpu = min(cpu, mean_cpu)
+    return round(1 + waited / cpu) if 0 < cpu < waited else None
+
+
+def _describe_queries(task: CostSummary) -> str:
+    queries = task.queries or 0
+    each = task.part("database") / max(1, queries)
+    text = f"{queries / task.runs:,.1f} queries a run, of {each * 1000:,.1f} ms each."
+    if each >= SLOW_QUERY:
+        return f"{text} Look for missing indexes, locks and a busy server."
+    return f"{text} Fewer, larger queries would help." if queries / task.runs >= MANY_QUERIES else text

@@ -1,0 +1,155 @@
+"""The records of a node's facts: its settings, and what its tasks have done since it started.
+
+``control/checkup`` reports them, and only ``doctor`` asks for them. Times are in seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import field
+
+from greenworker.base.records import record
+from greenworker.protocol.costs import CostsByName
+
+
+@record
+class Tally:
+    """How a task name's runs have gone: see ``scheduling/tally``. The keys of the counts are in losses.CONDITIONS."""
+
+    runs: Mapping[str, int] = field(default_factory=dict)
+    bad: Mapping[str, int] = field(default_factory=dict)
+    bursts: Mapping[str, int] = field(default_factory=dict)  # of bad runs
+    errors: Mapping[str, int] = field(default_factory=dict)  # the bad runs by their kind of error
+    refused: int = 0
+    caught: int = 0
+    for_customer: int = 0  # errors for one account or host, which do not make a run bad
+    sign: str = ""  # an error that suggests a shared client
+    receiver_errors: Mapping[str, int] = field(default_factory=dict)  # of signals, by "NAME raised EXCEPTION"
+
+
+@record
+class Limit:
+    """A limit on a task name's runs at once.
+
+    As ``TaskFacts.met_limit``, the worker has found it out, and ``reason`` says how. As ``TaskFacts.login_limit``, it
+    applies because the task connects to the server ``host``, and ``cause`` is "mail" or "ssh".
+    """
+
+    limit: int = 0
+    reason: str = ""
+    cause: str = ""
+    host: str = ""
+
+
+@record
+class MaxRunning:
+    count: int = 0
+    has_key: bool = False
+
+
+@record
+class TaskFacts:
+    """A task name on one node."""
+
+    # Its settings. ``sections`` has the patterns of the [task] and the [limit] section that apply to it.
+    isolation: str = ""  # green or process
+    has_own_isolation: bool = False
+    acks_late: bool = False
+    time_limit: float | None = None
+    max_running: MaxRunning | None = None
+    sections: Mapping[str, str | None] = field(default_factory=dict)
+
+    # Where it runs
+    in_children: bool = False
+    is_in_children_by_default: bool = False  # no setting asks for that
+    refreshes: str | None = None  # a sentence on the global that it refreshes for other tasks
+
+    # Its examination. ``shares`` has each expression that its runs share, such as "client.api_key", and whether that
+    # finding is *firm*: the change cannot be meant for other tasks, so this task may move to another process.
+    watched_runs: int | None = None  # None if nothing watches its runs
+    is_examined: bool = False  # in a child, with enough successful runs
+    shares: Mapping[str, bool] = field(default_factory=dict)
+    obstacles: Sequence[
+        str
+    ] = ()  # the other reasons against green threads: see ``execution/isolation/advice/obstacles``
+
+    # Its runs
+    runs: int = 0
+    runtime: float | None = None  # the mean of those that have succeeded
+    is_short: bool | None = None  # too short to block heavily, whatever it does
+    tally: Tally | None = None
+    typical_run: Sequence[float] | None = None  # [CPU seconds, seconds of waiting] of a warm run in a child
+    computes: bool | None = None  # too much to gain from green threads; None until its runs in children show that
+
+    # How it has blocked the event loop
+    longest_block: float | None = None  # None if the pool has no event loop
+    has_long_block: bool = False
+    blocks_heavily: bool = False  # so that it belongs in children
+    blocks_at: str | None = None
+
+    # What has limited it
+    met_limit: Limit | None = None
+    login_limit: Limit | None = None
+    locks: Sequence[str] = ()  # in Redis
+    is_mostly_locked: bool = False
+    skips_at_lock: bool = False  # it holds its lock for longer than other runs wait for it, so they give up
+
+
+@record
+class Setup:
+    """How a worker was started."""
+
+    arguments: Sequence[str] = ()  # without secrets
+    variables: Sequence[str] = ()  # the names of those that set something
+    default_files: Sequence[str] = ()  # the INI files that it reads without -C
+    task_settings: Mapping[str, str] = field(default_factory=dict)  # by "SECTION.key"
+    name: str = ""  # of its section [worker NAME]
+    baseline: int = 0  # see settings/baseline
+    processes: int | None = None
+    cores: int = 1
+    is_prefork: bool = False
+    is_fixed: bool = False  # its concurrency is a number or a range, and lower than ``auto`` could reach
+    has_autoscale: bool = False
+    is_upper_limit: bool = False  # that number comes with --thread-safe, and so is what its services take
+    children: int | None = None  # [worker] children
+    recycles_children: bool = False  # by max_tasks_per_child or max_memory_per_child
+    may_grow: bool = False  # its flags do not ask for what green threads cannot give
+    has_limit_store: bool = True
+    prefork_children: int = 0
+    fitting_children: int | None = None  # in the memory budget
+
+
+@record
+class ErrorGroup:
+    """The failures or retries of the task ``name`` with one exception: see ``TaskHistory.failures``."""
+
+    name: str = ""
+    state: str = ""
+    exception: str | None = None
+    error: str = ""  # the message of the latest
+    at: float = 0.0  # the Unix time of the latest
+    streak: int = 0  # since the task's last success
+    ids: Sequence[str] = ()
+
+
+@record
+class NodeFacts:
+    """A node. ``tasks`` has the busiest of its ``task_count`` names."""
+
+    setup: Setup | None = None
+    slots: int = 0
+    max_tasks_per_child: int | None = None
+    file_limit: int = 0
+    open_files: int = 0
+    consumer_timeout: float | None = None
+    database_connections: int = 0  # to one of Django's database servers
+    unshared_databases: Mapping[str, str] = field(default_factory=dict)  # why, by alias
+    blocking_drivers: Sequence[str] = ()
+    held_back_drivers: Sequence[str] = ()  # they block as in Celery's pool, and would yield with --thread-safe
+    integrations: Mapping[str, str] = field(default_factory=dict)  # their states
+    settings_warnings: Sequence[Sequence[str]] = ()  # each has a text and a fix
+    version_warnings: Sequence[str] = ()
+    task_count: int = 0
+    tasks: Mapping[str, TaskFacts] = field(default_factory=dict)
+    costs: CostsByName = field(default_factory=dict)
+    failures: Sequence[ErrorGroup] = ()
