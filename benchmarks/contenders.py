@@ -92,10 +92,12 @@ ASSISTANT_FLAGS = {
 FAN_OUT = "-A benchmarks.apps.celery_fan_out worker -c {slots} -l WARNING"
 _DELIVERING = replace(_LEAN_SHOP, command=f"greenworker {FAN_OUT} --thread-safe", takes_celerys=True)
 REUSING = "greenworker with `reuse_connections`"
+LIMITING = "greenworker with a limit on each host"
 BARE_POOL = "a bare gevent pool"
 FAN_OUT_WORKERS = {
     "greenworker": _DELIVERING,
     REUSING: replace(_DELIVERING, command=f"{_DELIVERING.command} --worker-reuse-connections yes"),
+    LIMITING: replace(_DELIVERING, command=f"{_DELIVERING.command} -C benchmarks/apps/hosts.ini"),
     "celery": Contender("celery-django", f"celery {FAN_OUT} -P gevent {ALONE}", takes_celerys=True, package="celery"),
     BARE_POOL: replace(_DELIVERING, command=f"{GREEN} benchmarks.apps.pool_fan_out", package="gevent"),
     "dramatiq": Contender("dramatiq", f"{DRAMATIQ} benchmarks.apps.dramatiq_fan_out", app="dramatiq_fan_out"),
@@ -112,7 +114,13 @@ FAN_OUT_SLOTS = {
         "httpx.Client": {"greenworker": 200, REUSING: 600},
         "httpx.Client()": {"greenworker": 200},
         "requests.Session": {"greenworker": 600, "celery": 300, "dramatiq": 500},
-        "urllib3.PoolManager": {"greenworker": 1_000, "celery": 400, "dramatiq": 1_100, BARE_POOL: 1_000},
+        "urllib3.PoolManager": {
+            "greenworker": 1_000,
+            LIMITING: 1_000,
+            "celery": 400,
+            "dramatiq": 1_100,
+            BARE_POOL: 1_000,
+        },
         "aiohttp": {"taskiq": 1_300},
     },
     "fan-out-one-host": {
