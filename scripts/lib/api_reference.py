@@ -58,8 +58,8 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
         "greenworker.chunks": "",
     },
     "Remote control": {
-        "greenworker.app.remote.control.Control": """inspect ping revoke terminate unrevoke pause resume rate_limit
-            time_limit add_consumer cancel_consumer purge shutdown election broadcast connected""",
+        "greenworker.app.remote.control.Control": """inspect ping revoke rate_limit time_limit add_consumer purge
+            election broadcast connected""",
     },
     "Extension points": {
         "greenworker.TaskMiddleware": "before_task after_task on_skipped",

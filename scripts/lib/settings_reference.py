@@ -68,15 +68,22 @@ _EXAMPLE = re.compile(r"such as|any of|://|, or |=")  # without one, a value's d
 _SUMMARY_AND_GUIDE = re.compile(r"(.+?\.) .*(See docs/\S+)")
 # Setting -> how many sentences of its help text the page shows, and the page that has the rest
 _CONTINUED_IN = {
+    "[worker] directory": (1, "docs/how-to/configuration.md"),
+    "[worker] take_over": (1, "docs/reference/brokers.md"),
+    "[worker] shared_places": (1, "docs/how-to/finding-shared-state.md"),
+    "[worker] process_signals": (2, "docs/reference/isolation.md"),
     "[worker] share_database_connections": (1, "docs/how-to/connections.md"),
     "[worker] lazy_ca_certificates": (1, "docs/reference/integrations.md"),
     "[agent] class": (1, "docs/reference/extension-points.md"),
     "[task] acks_late": (1, "docs/explanation/reliability.md"),
+    "[task] enforce_time_limits": (2, "docs/how-to/time-limits.md"),
     "[broker] visibility_timeout": (2, "docs/explanation/reliability.md"),
     "[broker] global_keyprefix": (2, "docs/how-to/brokers.md"),
     "[results] global_keyprefix": (2, "docs/how-to/brokers.md"),
     "[beat] enabled": (1, "docs/how-to/periodic-tasks.md"),
+    "[guardian] hang_after": (1, "docs/explanation/isolation.md"),
     "[http] listen": (1, "docs/how-to/monitoring.md"),
+    "[log] level": (1, "docs/how-to/logging.md"),
 }
 # Settings whose last sentence is a rare corner, which the page leaves to conf/greenworker.ini
 _ENDS_WITH_CORNER = {"[worker] max_memory", "[worker] reuse_greenlets", "[beat] schedule"}

@@ -49,9 +49,13 @@ def _metrics() -> Iterator[str]:
 
 
 def _integrations() -> Iterator[str]:
-    yield from ("| Name | What it changes | In children |", "|---|---|---|")
+    """Integrations that make the same change share a row."""
+    names: dict[tuple[str, bool], list[str]] = {}
     for row in INTEGRATIONS.values():
-        yield f"| `{row.name}` | {row.change} | {'yes' if row.in_children else 'no'} |"
+        names.setdefault((row.change, row.in_children), []).append(f"`{row.name}`")
+    yield from ("| Name | What it changes | In children |", "|---|---|---|")
+    for (change, in_children), alike in names.items():
+        yield f"| {', '.join(alike)} | {change} | {'yes' if in_children else 'no'} |"
 
 
 def _catalog_tables() -> Iterator[str]:
