@@ -10,6 +10,10 @@ Rules:
 It collects *changes*, which the snapshot shows, and *uses*: calls on a shared connection, file, lock or setting of the
 process, whose state no snapshot can read. Both are stored under a hash of their place, because the history keeps that
 for later runs, and must not hold any of the project's data.
+
+The bounds below make it miss objects that are many references away, a change that is undone between two comparisons,
+and the waits and uses of connections late in a long run. The snapshot keeps the items of a list or dictionary that the
+run drops, so those are freed only when the run ends.
 """
 
 from __future__ import annotations
