@@ -37,6 +37,10 @@ async def forgets_to_await():
     fetch()
 
 
+# This program is run from a string, and such code is taken to be generated.
+forgets_to_await.__code__ = forgets_to_await.__code__.replace(co_filename="/shop/tasks.py")
+
+
 def go():
     with running(TaskContext(id="7", task="shop.fetch")):
         runner.run(forgets_to_await())
@@ -47,6 +51,6 @@ thread.start()
 thread.join(10)
 wait_until(lambda: len(lines) == 2)
 assert lines[0].startswith("No async task has run for 0."), lines
-assert ": task shop.fetch[7] is at <string>:" in lines[0] and "(forgets_to_await), in " in lines[0], lines
+assert ": task shop.fetch[7] is at /shop/tasks.py:" in lines[0] and "(forgets_to_await), in " in lines[0], lines
 assert lines[1].startswith("Async tasks are running again after "), lines
 runner.stop()
