@@ -30,6 +30,11 @@ PAGES = [
     *sorted((REPOSITORY / "docs").rglob("*.md")),
 ]
 WITH_CODE = [page for page in PAGES if not all(block.excuse for block in blocks(page))]
+# The last release's pages whose examples have changed, each with words of its upgrade step
+UPGRADE_STEPS = {
+    "docs/how-to/cpu-bound.md": "The reply of `inspect isolation",
+    "docs/how-to/logging.md": "A Celery project logs at WARNING",
+}
 
 
 def page_id(page: Path) -> str:
@@ -66,6 +71,9 @@ def test_examples_on_page_run(page: Path, tmp_path: Path, web_url: str, request:
 @pytest.mark.packages
 @pytest.mark.parametrize("name", [name for name in files_of(RELEASES[-1], "README.md", "docs") if name.endswith(".md")])
 def test_examples_of_the_last_release_run(name: str, tmp_path: Path, web_url: str, request) -> None:
+    if step := UPGRADE_STEPS.get(name):
+        assert step in (REPOSITORY / "CHANGELOG.md").read_text()
+        request.applymarker(pytest.mark.xfail(reason=step, raises=AssertionError, strict=True))
     root = released(RELEASES[-1], tmp_path, "README.md", "docs", "examples")
     follow(root / name, root, tmp_path, web_url, request)
 
