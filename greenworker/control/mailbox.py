@@ -40,6 +40,7 @@ logger = logging.getLogger(__name__)
 
 IMMEDIATE_COMMAND = "ping"
 ROUTINE_COMMANDS = ("enable_events", "heartbeat")  # monitors send these every few seconds
+REVOKING_COMMANDS = ("revoke", "revoke_by_stamped_headers", "terminate", "unrevoke")
 CLOCK_SKEW = 5.0  # seconds that a client's clock may lag behind ours before its commands count as expired
 REPLY_TIMEOUT = 5.0  # seconds for the broker to accept a reply
 LOG_INTERVAL = 60.0  # minimum seconds between log lines about dropped messages
@@ -79,7 +80,7 @@ class Mailbox:
             return
         if name is None or (command.method == IMMEDIATE_COMMAND and not self._claim(command, "listener")):
             return
-        if time.time() > command.expires + CLOCK_SKEW:
+        if time.time() > command.expires + CLOCK_SKEW and not _lasts(command):
             self._drop(f"{command.method!r} arrived {time.time() - command.expires:.0f} s after its sender timed out")
         elif command.method == IMMEDIATE_COMMAND:
             self._handle(name, command)
@@ -275,6 +276,11 @@ _TOKENS = re.compile(
     """,
     re.VERBOSE | re.DOTALL,
 )
+
+
+def _lasts(command: Command) -> bool:
+    """Return whether a command holds until it is undone. A node that was blocked must then apply it, however late."""
+    return command.method in REVOKING_COMMANDS or to_persisted(command.method, command.arguments) is not None
 
 
 def is_for(hostname: str, command: Command) -> bool:

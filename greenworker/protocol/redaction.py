@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import islice
+from os.path import commonprefix
 from typing import Any
+from urllib.parse import quote, quote_plus
 
 from greenworker.protocol.display import MAX_REPR_CHARS, bounded_repr, shorten
 from greenworker.protocol.tracebacks import MAX_TRACEBACK_CHARS
 
 MASK = "'***'"
 MIN_SECRET_CHARS = 6  # a shorter value is not looked for in errors, because it would match ordinary words and numbers
+CUT_SECRET_CHARS = 20  # of a secret's beginning, by which it is recognized if its end is missing
 MAX_VALUES = 10_000  # of a call, that are searched for secrets
 MIN_CUT_CHARS = 900  # a shorter text was not cut off by its sender's default limit
 _ENDINGS = (
@@ -71,14 +75,27 @@ def mask_error(text: str, secrets: Collection[str] = ()) -> str:
     text = _RETRY_ARGUMENTS.sub(r"\1", shorten(text, MAX_TRACEBACK_CHARS))
     for secret in sorted(secrets, key=len, reverse=True):
         if len(secret) >= MIN_SECRET_CHARS:
-            text = text.replace(secret, "***").replace(repr(secret)[1:-1], "***")
+            text = _mask_secret(text, secret)
     if _SECRET_LABEL.search(text):  # by line, so that an unmatched quote does not hide the rest of a traceback
         text = "\n".join(map(_mask_labelled, text.split("\n")))
     return _mask_urls(text)
 
 
+def _mask_secret(text: str, secret: str) -> str:
+    """Mask a secret as it is, as Python, JSON or a URL escapes it, and where a message has cut it off."""
+    data = secret.encode(errors="backslashreplace")
+    escaped = repr(secret)[1:-1], repr(data)[2:-1], json.dumps(secret)[1:-1], quote(data), quote_plus(data)
+    for form in dict.fromkeys([secret, *escaped]):
+        text = text.replace(form, "***")
+        if len(form) > CUT_SECRET_CHARS:
+            before, *parts = text.split(form[:CUT_SECRET_CHARS])
+            rest = form[CUT_SECRET_CHARS:]
+            text = "***".join([before, *(part[len(commonprefix([rest, part])) :] for part in parts)])  # noqa: RUF071
+    return text
+
+
 def with_masked_errors(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Mask the errors in a record or an event, which Celery or an older version may have written."""
+    """Mask the errors in a record or an event, which Celery or the last release may have written."""
     keys = [key for key in ("exception", "error", "traceback") if isinstance(fields.get(key), str)]
     return {**fields, **{key: mask_error(fields[key]) for key in keys}}
 

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import signal
+import time
+
 import pytest
 
+from greenworker.control.mailbox import CLOCK_SKEW
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 
@@ -32,3 +36,22 @@ def test_pause_applies_to_nodes_that_start_later(open_scene: OpenScene) -> None:
         scene.celery.control.broadcast("pause", arguments={"queue": "celery"}, reply=True, limit=1, timeout=5)
         with scene.worker("newer") as newer:
             assert "Queue celery is not consumed: it was paused at" in newer.output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
+def test_a_node_that_was_frozen_applies_the_pause_that_it_has_missed(open_scene: OpenScene, broker: str) -> None:
+    scene = open_scene(broker, results="redis", worker={"queues": "celery, ours"})
+    with scene.worker() as worker:
+        assert scene.run("add", 1, 2) == 3
+        worker.send(signal.SIGSTOP)
+        try:
+            assert not scene.client.control.pause("celery", reply=True, timeout=0.1)
+            time.sleep(CLOCK_SKEW + 1.0)  # until the command has expired
+        finally:
+            worker.send(signal.SIGCONT)
+        worker.wait_for_line("Remote control: pause")
+        assert scene.run("add", 3, 4, queue="ours") == 7
+        scene.send("add", 5, 6)
+        assert scene.run("add", 7, 8, queue="ours") == 15
+        assert scene.waiting() == 1

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+from urllib.parse import urlencode
+
 import pytest
 from celery.utils.saferepr import saferepr
 from hypothesis import example, given
@@ -91,3 +94,9 @@ def test_printed_events_are_masked():
     event = {"type": "task-failed", "name": "shop.pay", "args": "('s3cret',)", "kwargs": "{'token': 's3cret'}"}
     event["exception"] = "OSError('https://ann:s3cret@example.org')"
     assert "s3cret" not in f"{_masked(App('shop', set_as_current=False), event)} {format_event(event)}"
+
+
+@pytest.mark.parametrize("secret", ["k3y+/=k3y", "pässwort 1", "s3cret-" + "0123456789" * 30])
+def test_a_secret_is_masked_however_an_error_escapes_or_cuts_it(secret):
+    forms = urlencode({"k": secret}), json.dumps(secret), repr(secret.encode()), f"{secret:.200}..."
+    assert mask_error(" ".join(forms), [secret]) == """k=*** "***" b'***' ***..."""

@@ -93,7 +93,9 @@ class RedisSource(Source):
         self._announced: list[str] = []  # the queues whose change Redis has reported since the last take
         self._restorer = Restorer(self._connection, self._session)
         self._lease = Lease(self._connection, self._session, self._restorer)
-        self._search_errors = KeyErrorLog("Tasks cannot pass a backlog, because Redis refuses to search for them: %s")
+        self._search_errors = KeyErrorLog(
+            "Tasks cannot pass a backlog, because Redis refuses to search for them (an ACL must allow LSET): %s"
+        )
         self._keep_alive_at = 0.0  # monotonic time at which keep_alive next renews the lease
         self._lease.begin(url)
 

@@ -101,3 +101,9 @@ def test_replies_are_put_into_words_with_errors_and_silent_nodes() -> None:
         "Failed on c: this command is not supported. paused (2 nodes). "
         "No reply from d, where the command may have had no effect"
     )
+
+
+def test_nodes_without_the_queue_are_named_only_if_none_has_it() -> None:
+    lacking = {"a": {"error": "queue 'mail' is not consumed here; consumed queues: celery"}}
+    assert describe_replies("pause", {**lacking, "b": {"ok": "paused"}}, []) == "paused (1 node)"
+    assert describe_replies("pause", lacking, []).startswith("Failed on a: queue 'mail' is not consumed here")
