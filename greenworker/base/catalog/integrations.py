@@ -637,11 +637,12 @@ ROWS = (
         change="With `[host PATTERN]`, calls wait for their turn.",
         reason=COUNTS_NOTHING,
         loss=UNLIMITED_CALLS,
-        code="integrations/calls/limits.py",
+        code="integrations/calls/limits.py integrations/calls/reading.py",
         tested=Versions("aiohttp", "3.9", "3.14"),
         in_children=True,
         patches={"aiohttp:ClientSession": "_request"},
         private_names={"aiohttp:ClientSession": "_request"},
+        unchecked_names={"aiohttp:StreamReader()": "_size _waiter"},
     ),
     Row(
         name="smtp_hosts",

@@ -184,7 +184,8 @@ def _ask_backend(app: App, timeout: float) -> ServerHealth | Finding:
 
 def _ask_store(app: App, timeout: float) -> Iterator[Finding]:
     """Report a ``store_url`` that does not answer. Whatever needs a shared limit waits meanwhile."""
-    if url := app.settings.cluster.store_url:
+    url = app.settings.cluster.store_url
+    if url and broker_of(app.settings.broker.url[0]).driver in {"amqp", "kombu"}:  # the others keep the limits
         try:
             store_driver(app.settings, url, connect_timeout=reply_timeout(timeout)).health()
         except BrokerError as exc:

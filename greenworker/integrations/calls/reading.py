@@ -28,15 +28,15 @@ def follow_file(file: Any) -> Reading:
 
 
 class AiohttpReading(Reading):
-    """aiohttp receives a body by itself, until its buffer is full."""
+    """aiohttp receives a body by itself, so only what has left its buffer counts as read."""
 
     def __init__(self, response: Any) -> None:
         super().__init__()
         self._content = response.content
-        self._transport = response.connection.transport
 
     def state(self) -> tuple[int, bool]:
-        return self._content.total_bytes, self._transport is not None and self._transport.is_reading()
+        content = self._content
+        return content.total_bytes - getattr(content, "_size", 0), getattr(content, "_waiter", True) is not None
 
 
 class _Stream:

@@ -168,7 +168,7 @@ class CallGate:
                 self.end(number)
         for number in self._responses.abandoned(now):
             self.end(number)
-            if self._wakers and not self._has_warned:
+            if not self._has_warned:
                 self._has_warned = True
                 logger.warning(
                     "A response has been open for %g s without a read, so it stops counting for max_running of its "

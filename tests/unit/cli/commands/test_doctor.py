@@ -89,6 +89,11 @@ def test_examinations_and_imports_do_not_lower_the_gain(in_child, in_total):
 
 def test_a_store_that_is_down_is_a_problem(embedded, capsys, monkeypatch):
     monkeypatch.setenv("GREENWORKER_CLUSTER_STORE_URL", f"redis://127.0.0.1:{free_port()}/0")
-    run(["doctor", "--json", "--timeout", "0.1s"])
-    [finding] = [each for each in json.loads(capsys.readouterr().out)["findings"] if each["check"] == "store"]
+
+    def findings(*flags):
+        run(["doctor", "--json", "--timeout", "0.1s", *flags])
+        return [each for each in json.loads(capsys.readouterr().out)["findings"] if each["check"] == "store"]
+
+    assert findings() == []  # the embedded broker keeps the limits itself
+    [finding] = findings("-b", "memory://")
     assert (finding["level"], finding["fix"]) == ("problem", "start it, or correct [cluster] store_url")
