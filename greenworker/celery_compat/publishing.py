@@ -36,7 +36,7 @@ from greenworker.base.observations import report_swallowed
 from greenworker.celery_compat.broker_pools import share_broker_pools
 from greenworker.celery_compat.client import CeleryClient, is_task, outgoing_task
 from greenworker.celery_compat.requests import BEFORE_NEXT_STEP, own_request
-from greenworker.errors import BrokerError
+from greenworker.errors import AppError, BrokerError
 from greenworker.execution.links import Link
 from greenworker.execution.request import current_request
 from greenworker.protocol import events
@@ -184,16 +184,19 @@ class ProducerProxy:
             outgoing = replace(outgoing, mandatory=False)
         task_id: Any = options.get("correlation_id")
         request = own_request(task_id) or BEFORE_NEXT_STEP.get()
-        if request is not None and not _SENDS_AT_ONCE.get():
-            name = outgoing.envelope.headers.get("task", request.message.task)
-            request.trace.successors = (*request.trace.successors, Link(task_id, name, outgoing))
-            if BEFORE_NEXT_STEP.get() is None:
-                self._app.on_successor(request)
-            return
-        try:
-            outages.publish(self._app.publisher, [outgoing], self._app.outage_timeout)
-        except BrokerError as exc:
-            raise OperationalError(str(exc)) from exc
+        if request is None or _SENDS_AT_ONCE.get():
+            try:
+                outages.publish(self._app.publisher, [outgoing], self._app.outage_timeout)
+                return
+            except BrokerError as exc:
+                raise OperationalError(str(exc)) from exc
+            except AppError:  # the task's transaction holds a pooler's last connection, so a retry goes after the run
+                if request is None:
+                    raise
+        name = outgoing.envelope.headers.get("task", request.message.task)
+        request.trace.successors = (*request.trace.successors, Link(task_id, name, outgoing))
+        if BEFORE_NEXT_STEP.get() is None:
+            self._app.on_successor(request)
 
     def _publish_with_kombu(self, body: Any, options: Mapping[str, Any]) -> Any:
         timeout = self._app.outage_timeout

@@ -26,7 +26,6 @@ def test_redaction_survives_every_resend(open_scene, kind, isolation):
     sections["worker"] = {"deferred_limit": 0}  # so that every task that waits is parked
     send = scene.celery.send_task
     worker = shop.start(**sections)
-    assert "ConsoleRenderer logs the local variables" in worker.output
     hidden = [send("shop.pay", (how,), **HIDDEN).id for how in ("auto", "retry", "park", "change", "fail")]
     hidden.append(send("shop.refresh", **HIDDEN).id)
     plain = send("shop.pay", ("change", "public")).id

@@ -186,7 +186,7 @@ def test_side_queues_outlast_the_outage_of_their_node(tmp_path: Path, request: p
     with LimitedScene(tmp_path, request, "rabbitmq", cluster.nodes[1].url) as scene:
         scene.send("tests.free.plain", "paused", count=10)  # the client's queues are on a node that stays up
         scene.client.control.pause_task("tests.free.*")
-        assert scene.hold(20, broker={"url": cluster.nodes[0].url}).stop() == EXIT_OK
+        assert scene.hold(20, paused=10, broker={"url": cluster.nodes[0].url}).stop() == EXIT_OK
         with cluster.without_first_node("killed"):
             worker = scene.start_with(FAST, broker={"lease_timeout": "12s"})
             scene.control("resume_task", "tests.free.*")

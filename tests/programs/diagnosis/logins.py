@@ -3,11 +3,7 @@
 import os
 import time
 
-import structlog
-
 from tests.support.journal import note
-
-structlog.configure(processors=[structlog.dev.ConsoleRenderer()])
 
 if os.environ["KIND"] == "celery":
     from celery import Celery

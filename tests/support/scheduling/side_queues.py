@@ -37,12 +37,12 @@ class LimitedScene(Scene):
         section = {f"limit {PATTERN}": limit} if limit else {}
         return self.start(f"worker{len(self.workers)}", **section, **options)[0]
 
-    def hold(self, count: int, **options: Any) -> Worker:
-        """Start a worker that runs one task, and leaves ``count`` more in a side queue."""
+    def hold(self, count: int, *, paused: int = 0, **options: Any) -> Worker:
+        """Start a worker that runs one task, and leaves ``count`` more in a side queue, beside the ``paused``."""
         worker = self.start_with(HOURLY, **options)
         self.send(TASK, "held", count=count + 1)
         self.wait_finished(1)
-        self.wait_delayed(count)
+        self.wait_delayed(count + paused)
         return worker
 
     def control(self, command: str, *args: Any) -> None:
