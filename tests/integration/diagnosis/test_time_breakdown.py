@@ -109,7 +109,8 @@ def check_parts(rows, port):
 @pytest.mark.parametrize("pool", quick_only(["gevent", "eventlet"], "gevent"))
 def test_parts_of_100_tasks_at_once(shop, port, pool):
     settings = {"concurrency": 100, "database_connections": 50, "pool": pool}
-    worker = shop.start(worker=settings, http={"listen": "127.0.0.1:0"})
+    consent = {"task": {"begins_green": "yes"}} if pool == "eventlet" else {}  # or psycopg blocks it, as in Celery
+    worker = shop.start(worker=settings, http={"listen": "127.0.0.1:0"}, **consent)
     rows = measure(shop, COUNTS)
     check_parts(rows, port)
     assert rows["coroutine"]["parts"]["cpu"] is None
