@@ -70,7 +70,7 @@ def search_nodes(
 def merge_entries(stored: Sequence[dict[str, Any]], remembered: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the stored entries, and those that so far only the nodes have, latest first.
 
-    A failed task that is sent again counts its attempts anew, so two runs may differ only in their time.
+    A failed task that is sent again restarts its count of attempts, so two runs may differ only in their time.
     """
     identity = itemgetter("id", "attempt", "state", "node")
     unstored: dict[Any, list[dict[str, Any]]] = {}

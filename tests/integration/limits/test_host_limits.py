@@ -128,9 +128,10 @@ def test_so_does_one_whose_thread_was_started_by_a_run_that_is_still_going(site:
 
 
 @FULL
-def test_streaming_runs_that_wait_for_the_lock_of_a_waiting_call_go_on_in_the_end(site: Site, tag: str) -> None:
+@pytest.mark.parametrize("client", ["requests", "aiohttp"])
+def test_streaming_runs_that_wait_for_the_lock_of_a_waiting_call_go_on_in_the_end(site: Site, client: str, tag) -> None:
     url = f"{site.two.url}/{tag}/stream/0.1"
-    ids = site.scene.send("long_green", "refresh_while_streaming", url, count=2)
+    ids = site.scene.send("long_green", "refresh_while_streaming", client, url, count=2)
     wait_until(lambda: len(site.two.counts.starts[tag]) >= 2)
     ids += site.scene.send("long_green", "call_under_lock", url)
     assert outcomes(site.scene, ids) == [["ok", "ok"], ["ok", "ok"], "ok"]

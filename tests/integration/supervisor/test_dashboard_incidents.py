@@ -110,6 +110,19 @@ def test_killed_worker_is_a_problem_and_its_queue_stays(kind: str, open_scene: O
         wait_for_text(browser, "faults", problem)
 
 
+def test_worker_that_finishes_its_last_task_is_not_shown_as_ready(open_scene: OpenScene) -> None:
+    scene = open_scene("redis")
+    (web,) = scene.start("web", http=HTTP)
+    (stopping,) = scene.start("stopping", worker={"queues": "far"})
+    scene.wait_notes(1, *scene.send("work", 100.0, queue="far"))
+    stopping.send(signal.SIGTERM)
+    with dashboard_of(web, scene.folder) as browser:
+        go(browser, "nodes")
+        wait_for_text(browser, "nodes", f"{node('stopping')} not accepting tasks")
+        picture(browser, "stopping")
+    stopping.kill()
+
+
 def test_worker_that_dies_unwatched_is_reported_after_a_reload_and_a_restart_of_the_broker(
     open_scene: OpenScene, tmp_path: Path
 ) -> None:

@@ -84,11 +84,21 @@ def copy(source, target, how="itself"):
         return [response.text, *answers]
 
 
-def refresh_while_streaming(url):
+def refresh_while_streaming(client, url):
     """Need the lock before reading on. Another run takes it meanwhile, and waits for its turn."""
-    with requests.get(url, stream=True, timeout=20) as response:
+
+    def refresh():
         time.sleep(1.0)
-        return [call_under_lock(url), response.text]
+        return call_under_lock(url)
+
+    async def stream():
+        async with aiohttp.ClientSession() as session, session.get(url) as response:
+            return [refresh(), await response.text()]
+
+    if client == "aiohttp":
+        return asyncio.run(stream())
+    with requests.get(url, stream=True, timeout=20) as response:
+        return [refresh(), response.text]
 
 
 def call_under_lock(url):
