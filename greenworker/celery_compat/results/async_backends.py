@@ -16,7 +16,7 @@ from celery.utils.functional import LRUCache
 from kombu.serialization import loads
 
 from greenworker.celery_compat.requests import own_request
-from greenworker.celery_compat.results.backends import OUTAGE_TIMEOUT, Pause, SharedBackend
+from greenworker.celery_compat.results.backends import IS_ONLY_ATTEMPT, OUTAGE_TIMEOUT, Pause, SharedBackend
 from greenworker.errors import BrokerError, ResultsError
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.results import PENDING, SUCCESS
@@ -130,6 +130,8 @@ class SharedRedis(ListeningBackend):
     def on_connection_error(self, max_retries: Any, exc: Exception, *args: Any) -> Any:
         """Begin the outage at once, not after Celery's 20 retries, so that other tasks wait instead of retrying too."""
         self.outage.begin(exc)
+        if IS_ONLY_ATTEMPT.get():
+            raise exc
         return super().on_connection_error(max_retries, exc, *args)
 
     def open_connection(self) -> Any:
@@ -240,8 +242,8 @@ class SharedRpc(ListeningBackend):
         self._replies = ReplyQueue(lambda: self.binding, self._connect, self._on_reply)
         self._is_consuming = False
 
-    def store_result(self, *args: Any, **kwargs: Any) -> Any:
-        return self.outage.retry(partial(super().store_result, *args, **kwargs))
+    def store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
+        return self.outage.store(state, partial(super().store_result, task_id, result, state, *args, **kwargs))
 
     def on_task_call(self, producer: Any, task_id: str) -> None:
         """Ensure that the reply queue exists before the result arrives. A retry replies to the original caller."""

@@ -4,7 +4,8 @@ A shared backend's class combines the project's backend class with a mixin from 
 notifications, from ``async_backends``.
 
 While the backend is unavailable, finished tasks wait for it in their slots, because their messages are still unacked
-or, with early acks, they hold the only copy of the result. ``Outage`` coordinates their retries.
+or, with early acks, they hold the only copy of the result. ``Outage`` coordinates their retries. The state RETRY is
+dropped instead: the task's retry is sent after it, and with an early ack, it would be lost with the worker.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from celery.backends.base import Backend
 from celery.exceptions import Reject, TimeoutError
 
 from greenworker.base.observations import report_result_wait
-from greenworker.protocol.results import READY_STATES
+from greenworker.protocol.results import READY_STATES, RETRY
 
 logger = logging.getLogger(__name__)
 
@@ -39,6 +40,7 @@ OUTAGE_TIMEOUT: ContextVar[float] = ContextVar("greenworker_outage_timeout", def
 """Seconds that a caller waits out an outage. RabbitMQ closes the channel of a message unacked for 30 minutes."""
 
 TIMED_OUT: ContextVar[bool] = ContextVar("greenworker_timed_out", default=False)  # for the rest of the task's run
+IS_ONLY_ATTEMPT: ContextVar[bool] = ContextVar("greenworker_only_attempt", default=False)  # see ``Outage.try_once``
 
 Pause = Callable[[float], object]  # returns after the given seconds, or earlier on a notification
 
@@ -105,12 +107,33 @@ class Outage:
                     raise
                 self.begin(exc)
             else:
-                self._successes += 1
-                if not self._available.is_set():
-                    self._end()
+                self._note_success()
                 return value
         TIMED_OUT.set(True)
         raise Reject(f"Its result could not be stored in {self._name}, which is unavailable", requeue=True)
+
+    def store(self, state: str, write: Callable[[], Any]) -> Any:
+        """Call ``write``, which stores ``state``, as often as that state deserves."""
+        return self.try_once(write) if state == RETRY else self.retry(write)
+
+    def try_once(self, call: Callable[[], Any]) -> Any:
+        """Return the result of ``call``, or None if the backend is unavailable."""
+        if not self._available.is_set():
+            if time.monotonic() < max(self._tried_at, self._failed_at) + RETRY_INTERVAL:
+                return None
+            self._tried_at = time.monotonic()
+        token = IS_ONLY_ATTEMPT.set(True)
+        try:
+            value = call()
+        except Exception as exc:
+            if not is_outage(exc):
+                raise
+            self.begin(exc)
+            return None
+        finally:
+            IS_ONLY_ATTEMPT.reset(token)
+        self._note_success()
+        return value
 
     def begin(self, exc: Exception) -> None:
         """Start an outage caused by ``exc``, unless one is already in progress."""
@@ -129,7 +152,10 @@ class Outage:
                 OUTAGE_TIMEOUT.get(),
             )
 
-    def _end(self) -> None:
+    def _note_success(self) -> None:
+        self._successes += 1
+        if self._available.is_set():
+            return
         self.fault = ""
         self._available.set()
         logger.warning("Results are stored in %s again, after %.0f s", self._name, time.monotonic() - self._since)
@@ -167,8 +193,9 @@ class SharedBackend(Backend):  # type: ignore[misc]
         """The outage state shared by all callers that store results."""
         return Outage(self.as_uri() or "the result backend")
 
-    def _store_result(self, *args: Any, **kwargs: Any) -> Any:
-        return self.outage.retry(partial(_without_retries(super()._store_result), *args, **kwargs))
+    def _store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
+        write = partial(_without_retries(super()._store_result), task_id, result, state, *args, **kwargs)
+        return self.outage.store(state, write)
 
     def probe(self) -> None:
         """Log an outage if the backend is unavailable right now."""

@@ -20,3 +20,10 @@ def ask(x):
 def note(number):
     with open("notes", "a") as notes:
         notes.write(f"{number}\n")
+
+
+@app.task(bind=True, acks_late=False)
+def note_retries(self, number):
+    note.run(self.request.retries)
+    if not self.request.retries:
+        raise self.retry(countdown=0)

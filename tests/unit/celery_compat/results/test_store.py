@@ -21,6 +21,7 @@ from greenworker.celery_compat.results.store import CeleryResults, share_backend
 from greenworker.errors import ResultsError, ResultTimeoutError, SettingsError
 
 LATER = 0.05  # seconds until the awaited result is stored
+from tests.support.polling import wait_until
 
 
 def away() -> None:
@@ -82,6 +83,15 @@ def test_result_that_always_fails_raises_after_max_failures() -> None:
     with pytest.raises(ConnectionError):
         outage.retry(too_large)
     assert len(tries) == MAX_FAILURES
+
+
+@pytest.mark.usefixtures("quickly")
+def test_the_state_retry_is_dropped_during_an_outage_and_can_end_it() -> None:
+    outage = Outage("redis://results")
+    assert outage.store("RETRY", away) is None
+    assert outage.fault
+    wait_until(lambda: outage.store("RETRY", lambda: "stored") == "stored")
+    assert not outage.fault
 
 
 def test_non_connection_error_is_raised_immediately() -> None:
