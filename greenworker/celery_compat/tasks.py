@@ -262,7 +262,8 @@ def project_strategy(task: Any, app: Any, consumer: Consumer) -> Callable[..., N
     """Return the handler of the project's strategy for ``task``, a CeleryTask (see consumer/handlers)."""
     celery = task.celery
     strategy = PrebuiltRequestStrategy(task, consumer.parts.services)
-    facade = StrategyConsumerFacade(task.app.consumer_for_steps(consumer), strategy.dispatch, StrategyPool(consumer))
+    pool = StrategyPool(task.name, consumer)
+    facade = StrategyConsumerFacade(task.app.consumer_for_steps(consumer), strategy.dispatch, pool)
     handler = celery.start_strategy(celery.app, facade)
     prepared = False
 

@@ -33,6 +33,7 @@ from greenworker.protocol.signing import check_signature
 
 if TYPE_CHECKING:
     from greenworker.execution.scheduling.fair.parking import FairParking
+    from greenworker.execution.scheduling.gates.child import ChildGate
 
 logger = logging.getLogger(__name__)
 
@@ -70,6 +71,7 @@ class TaskServices:
     paused: Mapping[str, str] = field(default_factory=dict)
     set_aside_paused: Callable[[str, Delivery], bool] = lambda pattern, delivery: False
     fair: FairParking | None = None  # None if no tasks take turns
+    children: ChildGate | None = None  # None if all tasks are green
 
 
 class Intake:

@@ -37,9 +37,11 @@ from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.isolation.advice.obstacles import find_obstacles
 from greenworker.execution.isolation.children.channel import (
     INTERRUPT_SIGNAL,
+    Call,
     Examined,
     Job,
     JobResult,
+    Packed,
     Receiver,
     ReportKind,
     Usage,
@@ -52,7 +54,7 @@ from greenworker.execution.middleware.base import Middleware, MiddlewareStack
 from greenworker.execution.middleware.hooks import HookRunner
 from greenworker.execution.middleware.release import worker_releases
 from greenworker.execution.middleware.start_context import StartContext
-from greenworker.execution.outcome import Requeued, Succeeded
+from greenworker.execution.outcome import Requeued, Revoked, Succeeded
 from greenworker.execution.request import START, SUBMIT, Request
 from greenworker.execution.shared_state.examination import Examiner
 from greenworker.green import native
@@ -119,7 +121,11 @@ def serve_child(worker: WorkController, index: int, jobs: int, reports: int, *ca
         child.send(ReportKind.READY, is_listening(own_sockets() - inherited_sockets))
         while True:
             child.coroutines.run_until_readable(jobs)
-            child.run_in_context(Job.unflatten(*receiver.receive()))
+            job = receiver.receive()
+            if type(job) is Call:
+                child.call(job)
+            else:
+                child.run_in_context(Job.unflatten(*job))
     child.stop()
     job_socket.close()
 
@@ -157,6 +163,7 @@ class ChildWorker:
         self._cpu_wait = 0.0  # at the end of the last job that was not short
         self._cpu_at_start = 0.0  # of the current job
         signal.signal(INTERRUPT_SIGNAL, self._on_signal)
+        self._own_sigterm_handler = signal.getsignal(signal.SIGTERM)
 
         if not (has_native_pool(settings) or is_patched()):  # as in green threads
             native.inherit_context()
@@ -232,6 +239,12 @@ class ChildWorker:
             CURRENT.set(None)
         else:
             copy_context().run(self.run, job)
+
+    def call(self, job: Call) -> None:
+        """Call a strategy's function, and report its result. No middleware sees it."""
+        value = job.function()
+        flush_streams()
+        self.send(ReportKind.DONE, (Packed(value), self._is_worn_out(job.number + 1)))
 
     def run(self, job: Job) -> None:
         """Run a job, and report its result."""
@@ -393,7 +406,15 @@ class ChildWorker:
                     run.subject.stopping = exc.args[0]
                     if run.subject.has_succeeded and run.subject.stopping == Requeued():  # a shutdown has to know
                         self.send(ReportKind.BODY_ENDED, True)
+                    if isinstance(run.subject.stopping, Revoked) and run.admit(exc):
+                        self._call_sigterm_handler(stack)
                 self._interrupter.throw(exc, partial(run.admit, exc))
+
+    def _call_sigterm_handler(self, stack: FrameType | None) -> None:
+        """Prefork terminates a task with SIGTERM, so projects clean up in a handler for that."""
+        handler = signal.getsignal(signal.SIGTERM)
+        if callable(handler) and handler is not self._own_sigterm_handler:
+            handler(signal.SIGTERM, stack)
 
     def stop(self) -> None:
         """Send ``worker_process_shutdown``, and flush what the process has buffered."""

@@ -193,6 +193,7 @@ class Execution:
             paused=self.task_controls.paused,
             set_aside_paused=self.task_controls.set_aside,
             fair=self.fair,
+            children=self.children,
         )
 
     def start_observing(self) -> None:

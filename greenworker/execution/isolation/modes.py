@@ -52,7 +52,7 @@ class Modes:
         self.by_name = own | {name: self._built_in(name, places) for name in built_in}
         places |= {mode.isolation for mode in self.by_name.values()}
         self.has_children = PROCESS in places
-        self.has_green_tasks = GREEN in places or _has_batches(app)
+        self.has_green_tasks = GREEN in places
 
     def __contains__(self, name: object) -> bool:
         return self.of(str(name)).isolation == PROCESS
@@ -112,8 +112,3 @@ def ini_lines(name: str, isolation: str) -> str:
 def name_ini_lines(name: str, isolation: str) -> str:
     """Like ``ini_lines``, for the log, which keeps each message on one line."""
     return f"add the lines '[task {pattern_for(name)}]' and 'isolation = {isolation}' to the worker's INI file"
-
-
-def _has_batches(app: App) -> bool:
-    """Return whether a task uses celery-batches, whose batches always run in the worker."""
-    return any(hasattr(getattr(task, "celery", None), "flush_every") for task in app.tasks.values())

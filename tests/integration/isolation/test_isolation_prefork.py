@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -58,6 +59,14 @@ def test_terminate_raises_system_exit(scene: Scene, isolation: str) -> None:
     scene.wait_notes(1, running)
     scene.client.control.revoke(running.id, terminate=True)
     assert scene.wait_notes(2, running)[1]["code"] == -241
+    wait_until(lambda: running.state == "REVOKED", 20, "the state REVOKED", lambda: running.state)
+
+
+def test_terminate_calls_the_tasks_handler_for_sigterm(scene: Scene) -> None:
+    running = scene.call("handle_sigterm")
+    scene.wait_notes(1, running)
+    scene.client.control.revoke(running.id, terminate=True)
+    assert scene.wait_notes(2, running)[1]["signum"] == signal.SIGTERM
     wait_until(lambda: running.state == "REVOKED", 20, "the state REVOKED", lambda: running.state)
 
 

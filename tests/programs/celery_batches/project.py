@@ -38,3 +38,27 @@ def slow(requests):
     while not Path("go").exists():
         time.sleep(0.01)
     say("slow finished")
+
+
+customer = None
+
+
+@app.task(base=Batches, flush_every=1, flush_interval=3600)
+def uses_global(requests):
+    global customer
+    [number] = numbers(requests)
+    customer = number
+    say(f"started {number} in {os.getpid()}")
+    while not Path("go").exists():
+        time.sleep(0.01)
+    say(f"batch {number} read {customer}")
+
+
+@app.task(base=Batches, flush_every=1, flush_interval=3600)
+def crash(requests):
+    os._exit(7)
+
+
+@app.task
+def plain(number):
+    say(f"plain {number}")

@@ -3,6 +3,7 @@
 import fcntl
 import multiprocessing.util
 import os
+import signal
 import subprocess
 import termios
 import time
@@ -74,3 +75,10 @@ def catch_exit(self):
 
 for isolation in "green", "process":
     app.task(name=f"tests.catch_exit_{isolation}", bind=True, isolation=isolation)(catch_exit)
+
+
+@app.task(name="tests.handle_sigterm", bind=True)
+def handle_sigterm(self):
+    signal.signal(signal.SIGTERM, lambda signum, frame: note(event="handled", id=self.request.id, signum=signum))
+    begin(self)
+    time.sleep(600)

@@ -56,6 +56,13 @@ class Job(NamedTuple):
         return cls(number, Envelope(*envelope), *rest)
 
 
+class Call(NamedTuple):
+    """A function that a project's strategy has given to the pool. A child takes it in place of a flattened Job."""
+
+    number: int
+    function: Callable[[], Any]
+
+
 class ReportKind(enum.IntEnum):
     """What a child reports. Each message is a pair of this and a value."""
 
@@ -63,7 +70,7 @@ class ReportKind(enum.IntEnum):
     BODY_STARTED = 1  # only for a job with time limits
     BODY_ENDED = 2  # likewise, and for a body that was told to stop or has links; with Request.has_succeeded
     EVENT = 3  # with the event's type and fields
-    DONE = 4  # with a flattened JobResult
+    DONE = 4  # with a flattened JobResult, or for a Call with its result and whether the child must be replaced
     STACK = 5  # with the job's number and the locations of its body and of its threads, every few seconds
     OBSERVED = 6  # with the job's number and an Observation
     OBSTACLE = 7  # with the job's number and a reason against green threads: the task has forked, for example

@@ -26,9 +26,10 @@ from typing import Any
 from greenworker.base.clock import Timer, TimerEntry
 from greenworker.base.observations import current_report
 from greenworker.base.records import record
-from greenworker.errors import StopTask, TerminateTask
+from greenworker.errors import StopTask, TerminateTask, WorkerLostError
 from greenworker.execution.isolation.children.channel import (
     INTERRUPT_SIGNAL,
+    Call,
     Examined,
     Job,
     JobResult,
@@ -184,6 +185,20 @@ class ChildProcess:
                     self._start_limits(request, value)
             else:
                 self._on_report(kind, value)
+
+    def call(self, function: Callable[[], Any], on_sent: Callable[[int], object]) -> Any:
+        """Return the result of ``function``, which must be picklable. Raise WorkerLostError if the child dies."""
+        job = frame(pickle.dumps(Call(self._number, function)))
+        try:
+            self._jobs.sendall(job)
+            on_sent(self.pid)
+            while (report := self._receiver.receive())[0] != ReportKind.DONE:
+                self._on_report(*report)
+        except (EOFError, OSError):
+            raise WorkerLostError(f"Worker exited prematurely: {_describe_exit(self._kill())}.") from None
+        self._number += 1
+        value, self.retired = report[1]
+        return value
 
     def _on_report(self, kind: ReportKind, value: Any) -> None:
         if kind == ReportKind.EVENT:

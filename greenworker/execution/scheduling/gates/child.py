@@ -6,8 +6,10 @@ Rule: the gate only reserves a child. Forking may block, so the task takes it in
 from __future__ import annotations
 
 import logging
+import threading
 import time
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
+from contextlib import contextmanager
 
 from greenworker.base.clock import Timer
 from greenworker.execution.isolation.advice.examinations import Examinations
@@ -29,6 +31,7 @@ FIRST_CHILDREN_TIMEOUT = 5.0  # of the worker's start; the other children start 
 SLOW_START = 1.0  # in worker_process_init; tasks start such children sooner, since they do so in parallel
 START_RETRY_DELAY = 10.0  # until the next attempt, after a child could not be started
 RESTART_DELAY = 0.1
+BORROW_INTERVAL = 0.02  # between the looks of a batch that waits for a child
 
 
 class ChildGate(Gate, Middleware):
@@ -59,13 +62,14 @@ class ChildGate(Gate, Middleware):
         self._timer = timer
         self._restart = restart
         self._reserved: set[Request] = set()  # they have a child, or may take one
+        self._borrowers: list[object] = []  # batches that have a child or wait for one, oldest first
         self._retry_at = 0.0  # no child is started before this time (monotonic)
         self._is_measuring = False
 
     @property
     def busy(self) -> int:
         """The number of tasks that have a child."""
-        return len(self._reserved)
+        return len(self._reserved) + len(self._borrowers)
 
     def start(self) -> None:
         """Start the first children. As in prefork, worker_process_init does not wait for the first task."""
@@ -106,7 +110,7 @@ class ChildGate(Gate, Middleware):
     def room(self, stats: TaskStats, now: float) -> int:
         if now < self._retry_at:
             return 0
-        return max(0, self.allowance.children() - len(self._reserved))
+        return max(0, self.allowance.children() - len(self._reserved) - len(self._borrowers))
 
     def on_wait(self, request: Request) -> None:
         self._reserved.discard(request)
@@ -129,6 +133,31 @@ class ChildGate(Gate, Middleware):
         self._measure_later()
         return True
 
+    @contextmanager
+    def borrow(self, name: str, closing: threading.Event) -> Iterator[ChildProcess | None]:
+        """Lend the next free child to a batch of task ``name``, which passes no gate. Yield None once ``closing``."""
+        self._borrowers.append(borrower := object())
+        child = None
+        try:
+            child = self._await_child(borrower, name, closing)
+            self._measure_later()
+            yield child
+        finally:
+            if child is not None:
+                self._release(child)
+            self._borrowers.remove(borrower)
+
+    def _await_child(self, borrower: object, name: str, closing: threading.Event) -> ChildProcess | None:
+        while not closing.is_set():
+            ahead = len(self._reserved) + self._borrowers.index(borrower)
+            if ahead < self.allowance.children() and time.monotonic() >= self._retry_at:
+                try:
+                    return self.pool.acquire()
+                except OSError as exc:
+                    self._start_failed(exc, name)
+            closing.wait(BORROW_INTERVAL)
+        return None
+
     def _start_failed(self, exc: OSError, name: str) -> None:
         now = time.monotonic()
         is_news = now >= self._retry_at
@@ -149,9 +178,12 @@ class ChildGate(Gate, Middleware):
         child = request.child
         request.child = None
         if isinstance(child, ChildProcess):
-            child.retired |= self.allowance.is_exceeded
-            self.pool.release(child)
+            self._release(child)
         self._reserved.discard(request)
+
+    def _release(self, child: ChildProcess) -> None:
+        child.retired |= self.allowance.is_exceeded
+        self.pool.release(child)
 
     # --- in the timer -----------------------------------------------------------------------------------------------
 
@@ -163,5 +195,5 @@ class ChildGate(Gate, Middleware):
     def _measure(self) -> None:
         self._is_measuring = False
         self.allowance.update(time.monotonic())
-        if self._reserved:
+        if self.busy:
             self._measure_later()

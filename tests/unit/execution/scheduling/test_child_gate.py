@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from types import SimpleNamespace
 
@@ -123,3 +124,17 @@ def test_memory_is_measured_only_while_children_run_tasks(bench: Bench) -> None:
     for _ in range(5):
         bench.wait(MEASURE_INTERVAL)
     assert bench.measurements == 3
+
+
+def test_a_batch_and_a_task_never_share_the_last_child(bench: Bench) -> None:
+    bench.release = lambda child: None
+    bench.is_exceeded = False
+    bench.acquire = lambda preferred=None: SimpleNamespace(retired=False)
+    closing, task = threading.Event(), Task()
+    with bench.gate.borrow("heavy", closing) as child:
+        assert child is not None
+        assert bench.ask(task) == CHILD
+    assert bench.ask(task) is None
+    closing.wait = lambda seconds: closing.set()  # the worker stops while the batch waits
+    with bench.gate.borrow("heavy", closing) as child:
+        assert child is None
