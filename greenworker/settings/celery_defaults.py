@@ -41,7 +41,7 @@ CELERY_DEFAULTS: Mapping[tuple[str, str], CeleryDefault] = {
         AUTO, "{}, or process with -c 1 or max_tasks_per_child = 1, unless a pool other than prefork is named"
     ),
     # An exit would lose every running task, where Celery's green pools wait for the one that blocks.
-    ("guardian", "hang_after"): CeleryDefault(wording="the same, but no limit if the gevent or eventlet pool is named"),
+    ("guardian", "hang_after"): CeleryDefault(wording="5m, but no limit if the gevent or eventlet pool is named"),
     ("broker", "url"): CeleryDefault(wording="the project's broker_url, or else RabbitMQ on localhost"),
     ("results", "url"): CeleryDefault(wording="the project's result_backend, or else none"),
     ("log", "level"): CeleryDefault(wording="WARNING"),

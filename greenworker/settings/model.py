@@ -103,8 +103,8 @@ class TaskSettings:
         False,
         Boolean(),
         "Say that the tasks are thread-safe. With isolation = auto, they then run green, although the project was "
-        "written for prefork. The worker warns if it notices shared state, but never moves a task. With -P gevent or "
-        "-P eventlet, it lets tasks overlap where Celery's pool blocks, as during the queries of psycopg2.",
+        "written for prefork. With -P gevent or -P eventlet, it lets tasks overlap where Celery's pool blocks, as "
+        "during the queries of psycopg2.",
         flags=("--thread-safe",),
     )
     time_limit: float | None = optional(
@@ -277,7 +277,7 @@ class ResultsSettings:
 
     url: str | None = optional(
         RESULTS_URL,
-        "URL of the results store, or none to store no results.",
+        "URL of the results store.",
         flags=("--result-backend",),
         secret=True,
         default_note="results.db next to the embedded broker; the broker's database on PostgreSQL; otherwise none",

@@ -58,8 +58,7 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
         "greenworker.chunks": "",
     },
     "Remote control": {
-        "greenworker.app.remote.control.Control": """inspect ping revoke rate_limit time_limit add_consumer purge
-            election broadcast connected""",
+        "greenworker.app.remote.control.Control": "inspect ping revoke purge broadcast connected",
     },
     "Extension points": {
         "greenworker.TaskMiddleware": "before_task after_task on_skipped",

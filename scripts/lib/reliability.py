@@ -53,11 +53,9 @@ A worker notes its running tasks in `[worker] state_directory`, with the argumen
 the next worker that starts with that directory fails those with `WorkerLostError`, which calls their errbacks. So the
 directory must outlive the process, which in a container takes a volume. If the whole machine crashes, lost tasks may go unreported. A task whose ack was on its way may be reported as lost, and still run.
 
-A task may have succeeded while its result is not stored yet, especially if the worker is stopped during an outage of
-the result backend. The next worker then stores a `WorkerLostError` that says so, because a caller may be waiting. It
-calls no errback, and does not list the task among the failed ones, since its work is done. The same holds if the task
-had yet to send the next step of its workflow, or to be counted for its chord. The workflow may then have stopped there,
-so the worker logs an error that names the tasks that were to follow. With a late ack, the task runs again instead.
+An early-acked task may have succeeded without having stored its result, or sent the next step of its workflow. Its
+`WorkerLostError` then says so, and no errback is called, since its work is done. The workflow may have stopped there,
+and the log names the tasks that were to follow.
 
 A crash of a child process affects only its task. In a Celery project, that task runs again only if it has both `acks_late`
 and `reject_on_worker_lost`, as in prefork.

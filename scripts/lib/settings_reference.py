@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
+from greenworker.app.options import TaskOptions
 from greenworker.celery_compat.config.report import NATIVE_ONLY
 from greenworker.celery_compat.config.servers import LAYOUT, TLS_FILES
 from greenworker.celery_compat.config.settings import TARGETS
@@ -48,6 +49,16 @@ Where a description ends with *Celery* and a setting, a Celery project's value o
 
 {celery_defaults}
 """
+_TASK_PATTERN = """\
+For the tasks whose names match PATTERN, this section overrides:
+
+- These [options in their code](task-options.md): {options}.
+- These keys of `[task]`: {settings}.
+- The time limits that are given with a call.
+
+Name exceptions with their module, as in `autoretry_for = OSError, requests.Timeout`. `retry_backoff = 0` turns backoff
+off.
+"""
 _NO_EFFECT = "no effect"
 _SEE_ABOVE = "[differs](#defaults-for-a-celery-project)"
 _PAGE_PATH = re.compile(r"\bdocs/([\w/-]+\.md)")
@@ -69,14 +80,16 @@ _SUMMARY_AND_GUIDE = re.compile(r"(.+?\.) .*(See docs/\S+)")
 # Setting -> how many sentences of its help text the page shows, and the page that has the rest
 _CONTINUED_IN = {
     "[worker] directory": (1, "docs/how-to/configuration.md"),
+    "[worker] base_config": (1, "docs/how-to/systemd.md"),
+    "[worker] pool": (1, "docs/reference/isolation.md"),
     "[worker] take_over": (1, "docs/reference/brokers.md"),
     "[worker] shared_places": (1, "docs/how-to/finding-shared-state.md"),
-    "[worker] process_signals": (2, "docs/reference/isolation.md"),
+    "[worker] process_signals": (1, "docs/reference/isolation.md"),
     "[worker] share_database_connections": (1, "docs/how-to/connections.md"),
     "[worker] lazy_ca_certificates": (1, "docs/reference/integrations.md"),
     "[agent] class": (1, "docs/reference/extension-points.md"),
     "[task] acks_late": (1, "docs/explanation/reliability.md"),
-    "[task] enforce_time_limits": (2, "docs/how-to/time-limits.md"),
+    "[task] enforce_time_limits": (1, "docs/how-to/time-limits.md"),
     "[broker] visibility_timeout": (2, "docs/explanation/reliability.md"),
     "[broker] global_keyprefix": (2, "docs/how-to/brokers.md"),
     "[results] global_keyprefix": (2, "docs/how-to/brokers.md"),
@@ -87,6 +100,8 @@ _CONTINUED_IN = {
 }
 # Settings whose last sentence is a rare corner, which the page leaves to conf/greenworker.ini
 _ENDS_WITH_CORNER = {"[worker] max_memory", "[worker] reuse_greenlets", "[beat] schedule"}
+# Settings whose help text already shows the form of their value
+_VALUE_IS_SHOWN = {"[worker] app", "[worker] shared_places", "[broker] password"}
 # Sections whose help text only repeats their title, their rows or a guide
 _SELF_EXPLANATORY = {
     "[worker]",
@@ -98,6 +113,7 @@ _SELF_EXPLANATORY = {
     "[beat]",
     "[guardian]",
     "[log]",
+    "[task PATTERN]",
     "[beat NAME]",
 }
 _PATTERN_RULES = re.compile(r", where \* matches any characters and \? matches one|If several patterns match,[^.]*\.\s")
@@ -129,6 +145,9 @@ def page_text() -> str:
         if section.model is named_workers.NamedWorkerSettings:
             parts.append(_named_worker_keys())
             continue
+        if section.title == "[task PATTERN]":
+            parts.append(_task_pattern_keys(section.rows))
+            continue
         parts.append("| Setting | Default | Description |\n|---|---|---|")
         parts += [*map(_page_row, section.rows), ""]
     return "\n".join(parts)
@@ -143,6 +162,13 @@ def _named_worker_keys() -> str:
     for key, default in named_workers.NAMED_AFTER_SECTION.items():
         lines.append(f"- `{key}` is not inherited, and defaults to `{default.format('NAME')}`.")
     return "\n".join(lines) + "\n"
+
+
+def _task_pattern_keys(rows: Sequence[table.SettingRow]) -> str:
+    """Return a list of the keys of [task PATTERN], since [task] and the page of task options describe them all."""
+    options = [f"`{row.key}`" for row in rows if row.key in TaskOptions.__annotations__]
+    settings = [f"`{row.key}`" for row in rows if row.key not in TaskOptions.__annotations__]
+    return _TASK_PATTERN.format(options=", ".join(options), settings=", ".join(settings))
 
 
 def _ini_lines(row: table.SettingRow) -> Iterator[str]:
@@ -192,7 +218,7 @@ def _description(row: table.SettingRow) -> str:
         return text if is_explained else f"{text} Values: {', '.join(row.kind.choices)}."
     if row.name == "[worker] share_database_connections":  # the sentences that name its values are left out
         return f"{text} Values: {values}."
-    if isinstance(row.kind, _PLAIN) or not _EXAMPLE.search(values):
+    if isinstance(row.kind, _PLAIN) or row.name in _VALUE_IS_SHOWN or not _EXAMPLE.search(values):
         return text
     return f"{text} Value: {values}."
 
@@ -203,11 +229,11 @@ def _table_row(*cells: str) -> str:
 
 
 def _celery_defaults_table() -> Iterator[str]:
-    yield "| Setting | Own App | Celery project |"
-    yield "|---|---|---|"
+    yield "| Setting | Default |"
+    yield "|---|---|"
     for row in table.ROWS:
         if celery_default := row.celery_default_text(quote="`"):
-            yield _table_row(f"`{row.name}`", _default_on_page(row), _markdown(celery_default))
+            yield _table_row(f"`{row.name}`", _markdown(celery_default))
 
 
 def _celery_default(row: table.SettingRow, quote: str = "") -> str:

@@ -14,7 +14,6 @@ from typing import Any
 from greenworker.base.catalog import brokers, celery, green, integrations, runs
 from greenworker.base.catalog.guard import parse_version
 from greenworker.base.catalog.integrations import INTEGRATIONS
-from greenworker.base.catalog.rows import Row
 from greenworker.bootsteps import Step
 from greenworker.consumer.steps import STEPS as CONSUMER_STEPS
 from greenworker.supervisor.web.metrics import METRICS
@@ -22,13 +21,7 @@ from greenworker.worker.steps import STEPS as WORKER_STEPS
 
 PAGES = Path(__file__).resolve().parents[2] / "docs"
 MARK = re.compile(r"(<!-- (.+), made by scripts/generate -->\n\n)(?:.+\n)+")
-CATALOG_TABLES = (
-    ("integrations.py", "The libraries that projects use", integrations.ROWS),
-    ("green.py", "Sockets, locks, threads, subprocesses and asyncio in green threads", green.ROWS),
-    ("runs.py", "Signals, logging, forks and the state that each run has to itself", runs.ROWS),
-    ("brokers.py", "The clients of the brokers", brokers.ROWS),
-    ("celery.py", "Celery's tasks, tracer, result backends and pools", celery.ROWS),
-)
+CATALOG_ROWS = (*integrations.ROWS, *green.ROWS, *runs.ROWS, *brokers.ROWS, *celery.ROWS)
 
 
 def files() -> dict[str, Callable[[], str]]:
@@ -48,29 +41,24 @@ def _metrics() -> Iterator[str]:
         yield f"| `{row.name}{labels}` | {row.help} |"
 
 
-def _integrations() -> Iterator[str]:
+def _integrations(in_children: bool) -> Iterator[str]:
     """Integrations that make the same change share a row."""
-    names: dict[tuple[str, bool], list[str]] = {}
+    names: dict[str, list[str]] = {}
     for row in INTEGRATIONS.values():
-        names.setdefault((row.change, row.in_children), []).append(f"`{row.name}`")
-    yield from ("| Name | What it changes | In children |", "|---|---|---|")
-    for (change, in_children), alike in names.items():
-        yield f"| {', '.join(alike)} | {change} | {'yes' if in_children else 'no'} |"
+        if row.in_children == in_children:
+            names.setdefault(row.change, []).append(f"`{row.name}`")
+    yield from ("| Name | What it changes |", "|---|---|")
+    for change, alike in names.items():
+        yield f"| {', '.join(alike)} | {change} |"
 
 
-def _catalog_tables() -> Iterator[str]:
-    yield from ("| File | What its changes concern | Tested versions |", "|---|---|---|")
-    for file, subject, rows in CATALOG_TABLES:
-        yield f"| `{file}` | {subject} | {', '.join(_tested_versions(rows))} |"
-
-
-def _tested_versions(rows: tuple[Row, ...]) -> list[str]:
-    """Return each package with the widest range of versions that one of the rows names."""
-    oldest_first = sorted((row.tested for row in rows), key=lambda tested: parse_version(tested.oldest))
+def _tested_versions() -> Iterator[str]:
+    """Each package appears once, with the widest range of versions that a row of the catalog names."""
+    oldest_first = sorted((row.tested for row in CATALOG_ROWS), key=lambda tested: parse_version(tested.oldest))
     widest: dict[str, str] = {}
     for tested in oldest_first:
         widest.setdefault(tested.package, str(tested))
-    return sorted(widest.values(), key=str.lower)
+    yield f"The tested versions are {', '.join(sorted(widest.values(), key=str.lower))}."
 
 
 def _steps() -> Iterator[str]:
@@ -86,6 +74,7 @@ def _names(steps: tuple[type[Step[Any]], ...]) -> str:
 TABLES: Mapping[str, Callable[[], Iterator[str]]] = {
     "metrics": _metrics,
     "steps": _steps,
-    "integrations": _integrations,
-    "tables of the catalog": _catalog_tables,
+    "integrations for the worker's process": partial(_integrations, in_children=False),
+    "integrations for all processes": partial(_integrations, in_children=True),
+    "tested versions": _tested_versions,
 }

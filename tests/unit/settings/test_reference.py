@@ -45,9 +45,11 @@ def test_every_key_can_be_uncommented_and_is_its_default(tmp_path: Path) -> None
 
 def test_reference_page_lists_every_setting_and_short_flag() -> None:
     page = page_text()
-    for row in (*table.ROWS, *table.NAMED_ROWS):
-        assert f"| `{row.key}`" in page
-        assert all(f" `{flag}`" in page for flag in row.short_flags)
+    for section in (*table.SECTIONS, *table.NAMED_SECTIONS):
+        text = page.partition(f"## {section.title}\n")[2].partition("\n## ")[0]
+        for row in section.rows:
+            assert f" `{row.key}`" in text
+            assert all(f" `{flag}`" in page for flag in row.short_flags)
 
 
 def shown(row: table.SettingRow, settings: Settings) -> str:
@@ -71,10 +73,11 @@ def test_celery_defaults_are_those_that_an_empty_project_gets() -> None:
 
 def test_page_ini_and_help_give_both_defaults() -> None:
     page = page_text()
-    assert "| `[worker] max_depth` | `200` | `900` |" in page
+    assert "| `[worker] max_depth` | `900` |" in page
+    assert "| `max_depth` | `200`<br>**Celery project:** `900` |" in page
     assert "| `acks_late` | `yes`<br>**Celery project:** `no` |" in page
     assert "| `max_retries` | `3`<br>**Celery project:** no effect |" in page
-    assert "| `max_retries` | the task's own |" in page  # in [task PATTERN], which applies to Celery's tasks too
+    assert "no effect" not in page.partition("## [task PATTERN]")[2]  # it applies to Celery's tasks too
     assert "# For a Celery project: no.\n# Celery setting: task_acks_late.\n#acks_late = yes\n" in ini_text()
     parser = argparse.ArgumentParser()
     add_arguments(parser)
