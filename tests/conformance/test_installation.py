@@ -116,11 +116,13 @@ def test_interrupted_task_leaves_no_reply_behind_in_redis_py_4_5(open_scene: Ope
         assert scene.run("interrupted.echo") == ["4.5.4", "mine"]
 
 
-def test_the_manual_lists_the_floors() -> None:
+def test_the_manual_lists_the_floors_that_pip_does_not_check() -> None:
     page = (REPOSITORY / "docs/getting-started/install.md").read_text()
     rows = re.findall(r"^\| ([\w-]+) \| ([\d.]+) \|", page, re.MULTILINE)
     listed = {name.lower().removesuffix("-py").replace("-", "_"): version for name, version in rows}
-    assert listed == {**floors(), "django": ".".join(map(str, OLDEST_DJANGO))}
+    required = re.findall(r"(\w+)>=", " ".join(requirements()))
+    optional = {name: version for name, version in floors().items() if name not in required}
+    assert listed == {**optional, "django": ".".join(map(str, OLDEST_DJANGO))}
 
 
 @pytest.fixture(scope="module")
