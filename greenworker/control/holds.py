@@ -123,8 +123,11 @@ class Holds:
         for stats, default in defaults.items():
             name = stats.task.name
             running = lasting[stats].running
-            if default == CHILD_COUNT:  # The gain is that of all the names that share the children.
+            # The gain is that of all the names that share the children or the slots.
+            if default in (IN_CHILDREN, CHILD_COUNT):
                 running = max(running, len(self._isolation.children().pids))
+            elif default == SLOTS:
+                running = self._node.pool.size
             backlog = stats.waiting + depths.get(stats.queue, 0)
             if not (default and backlog and name in costs):
                 continue

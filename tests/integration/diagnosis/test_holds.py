@@ -258,3 +258,13 @@ def test_the_dashboard_shows_the_hold_and_agrees_with_the_banner(shop, request):
         places = browser.evaluate(text_of("isolated"))
         assert re.search(r"shop.ask\s+children\s+the project was written for prefork", places)
         assert "celery." not in places
+
+
+@pytest.mark.parametrize("arguments", [(), ("-P", "gevent")], ids=["children", "slots"])
+def test_the_warning_counts_the_tasks_of_other_names_that_run_meanwhile(shop, arguments):
+    with Service(seconds=0.5).running() as host:
+        worker = start(shop, *arguments)
+        for _ in range(100):
+            send(shop, "shop.ask", host, 1)
+            send(shop, "shop.charge", host, CORES)
+        assert f"{HOLD} {CORES} at once" in worker.wait_for_line(f"shop.ask {HOLD}", 90.0)
