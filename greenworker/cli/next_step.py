@@ -119,7 +119,10 @@ def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Pro
     per_core = sum(seconds for seconds, _ in waiting) / cpu_seconds
     processes = min(setup.cores, baseline, math.ceil(WANTED_GAIN * baseline / per_core))
     if processes > 1 and setup.processes in (None, 1):
-        seen = f"About {per_core:.0f} of the waiting tasks at once fill a core, and the worker has {setup.cores} cores"
+        seen = (
+            f"About {per_core:.0f} of the waiting tasks at once fill a core, and the worker has {setup.cores} cores. "
+            "Each process takes memory of its own, so leave this line out if memory matters more than speed"
+        )
         if not setup.is_prefork:
             seen += ". With this line, you vouch that no task counts on sharing a global or a lock with all other runs"
         yield Proposal(section, {"processes": processes}, seen)
