@@ -36,8 +36,14 @@ def _crash_until_dead_lettered(trial: Trial, between: Callable[[Scene], None] = 
     neighbours = trial.send(0.5, count // 2)
     (deadly,) = scene.send("kills")
     neighbours += trial.send(0.5, count // 2)
+
+    def is_done() -> bool:
+        # A neighbor that had ended before a crash, but was not acked yet, is delivered again.
+        is_held = trial.broker in {"redis", "postgresql"} and scene.held()
+        return _outcome(scene, deadly, 0.0) and _ended(trial, neighbours) and not (is_held or scene.waiting())
+
     deaths = 0
-    while not _survives(worker, lambda: _outcome(scene, deadly, 0.0) and _ended(trial, neighbours)):
+    while not _survives(worker, is_done):
         deaths += 1
         assert deaths < MAX_DEATHS, f"not done after {deaths} deaths"
         between(scene)
