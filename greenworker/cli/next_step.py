@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from greenworker.base import patterns
 from greenworker.cli.output import one_line
+from greenworker.control.diagnosis.costs import MIN_SHARE, summarize_costs
 from greenworker.control.diagnosis.facts import Limit, Setup
 from greenworker.control.diagnosis.losses import NOTABLE_SHARE
 from greenworker.control.diagnosis.model import Deployment, Finding, max_running, section_for
@@ -33,6 +34,10 @@ NO_CANDIDATE = "no task has so far been busy, mostly waited, and passed its exam
 WORKERS_DIFFER = (
     "The workers differ, so one file cannot set their concurrency. To let a worker run more green tasks at once, "
     "replace its -c N with --min-concurrency N"
+)
+LEAVE_THREADS = (
+    "Tasks that wait gain nothing in the threads pool. To run them in green threads, replace it with -P gevent "
+    "--thread-safe, and raise -c to what your services can take. The migration guide lists what to check first"
 )
 VOUCHING = (
     "It mostly waits, and nothing against green threads was found in {runs} examined runs. That is no proof. With this "
@@ -102,6 +107,9 @@ def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Pro
         yield Proposal(section, {}, "The concurrency stays as it is, because a worker lacks CPU time")
         return
     waiting = [(task.costs.seconds, task.per_core) for task in tasks if task.costs and task.per_core]
+    if waiting and setup.has_threads_pool and setup.baseline > 1:
+        yield Proposal(section, {}, LEAVE_THREADS)
+        return
     if not (waiting and setup.may_grow):
         seen = NO_CANDIDATE if setup.may_grow else "the worker's pool, -c 1 or max_tasks_per_child = 1 asks for that"
         yield Proposal(section, {}, f"The concurrency stays as it is, because {seen}")
@@ -118,7 +126,7 @@ def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Pro
     cpu_seconds = sum(seconds / per_core for seconds, per_core in waiting)
     per_core = sum(seconds for seconds, _ in waiting) / cpu_seconds
     processes = min(setup.cores, baseline, math.ceil(WANTED_GAIN * baseline / per_core))
-    if processes > 1 and setup.processes in (None, 1):
+    if processes > 1 and setup.processes in (None, 1) and not _has_full_cores(found):
         seen = (
             f"About {per_core:.0f} of the waiting tasks at once fill a core, and the worker has {setup.cores} cores. "
             "Each process takes memory of its own, so leave this line out if memory matters more than speed"
@@ -126,6 +134,12 @@ def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Pro
         if not setup.is_prefork:
             seen += ". With this line, you vouch that no task counts on sharing a global or a lock with all other runs"
         yield Proposal(section, {"processes": processes}, seen)
+
+
+def _has_full_cores(found: Deployment) -> bool:
+    """Return whether the runs of all task names together spend much of their time waiting for a core."""
+    costs = summarize_costs(node.costs for node in found.facts.values())
+    return sum(each.part("core") for each in costs) > MIN_SHARE * sum(each.seconds for each in costs)
 
 
 def _free_concurrency(section: str, setup: Setup, baseline: int) -> Proposal:

@@ -27,7 +27,13 @@ from greenworker.green.patching import GREEN_POOLS, blocking_drivers
 from greenworker.green.stacks import IMPORTING
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
-from greenworker.settings.baseline import baseline_of, has_default_concurrency, has_fixed_concurrency, may_run_green
+from greenworker.settings.baseline import (
+    baseline_of,
+    has_default_concurrency,
+    has_fixed_concurrency,
+    has_native_pool,
+    may_run_green,
+)
 from greenworker.settings.ini import CONFIG_FLAGS, CONFIG_VARIABLE
 from greenworker.settings.printing import shown_values
 from greenworker.settings.secrets import MASK, has_password, mask_url
@@ -88,6 +94,7 @@ def _setup(node: Node) -> Setup:
         children=worker.children,
         recycles_children=bool(worker.max_tasks_per_child or worker.max_memory_per_child),
         may_grow=may_run_green(node.settings),
+        has_threads_pool=has_native_pool(node.settings) and worker.pool == "threads",
         processes=worker.processes,
         cores=cpu_count(),
         has_limit_store=node.vitals.has_limit_store,

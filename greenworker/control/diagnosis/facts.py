@@ -114,6 +114,7 @@ class Setup:
     children: int | None = None  # [worker] children
     recycles_children: bool = False  # by max_tasks_per_child or max_memory_per_child
     may_grow: bool = False  # its flags do not ask for what green threads cannot give
+    has_threads_pool: bool = False  # the operator has named it
     has_limit_store: bool = True
     prefork_children: int = 0
     fitting_children: int | None = None  # in the memory budget

@@ -167,6 +167,8 @@ def check_blocking(found: Deployment) -> Iterator[Finding]:
 
 
 def _unblock(task: TaskSummary) -> str:
+    if IMPORTING in (task.facts.blocks_at or ""):
+        return f"{IMPORT_ADVICE}, and then ask the doctor again"
     if task.facts.refreshes:
         return f"{task.facts.refreshes}, so keep it in the worker, and split its work into shorter steps"
     return (

@@ -142,6 +142,27 @@ def test_the_worker_section(setups, per_core, expected):
     assert {key: value for each in proposals for key, value in each.values.items()} == expected
 
 
+@pytest.mark.parametrize(("core_wait", "processes"), [(5, "4"), (70, None)])
+def test_more_processes_are_proposed_only_while_the_cores_have_room(core_wait, processes):
+    costs = {
+        "a": {"runs": 20, "seconds": 20, "cpu": 4},
+        "b": {"runs": 20, "seconds": 100, "cpu": 30, "core": core_wait},
+    }
+    found = with_facts({"setup": SETUP, "tasks": {"a": EXAMINED | {"typical_run": [0.2, 0.8]}}, "costs": costs})
+    _, sections = written(found)
+    assert sections["worker"].get("processes") == processes
+    assert sections["task a"] == {"isolation": "green"}
+
+
+@pytest.mark.parametrize("threads", [1, 8])
+def test_a_worker_with_several_native_threads_is_told_of_the_gevent_pool(threads):
+    setup = {"may_grow": False, "is_prefork": False, "has_threads_pool": True, "baseline": threads}
+    found = with_examined_task({"isolation": "green", "in_children": False, "is_in_children_by_default": False}, setup)
+    (remark,) = propose(found, summarize_tasks(found), [])
+    assert not remark.values
+    assert ("-P gevent --thread-safe" in remark.seen) == (threads > 1)
+
+
 def test_a_named_worker_gets_the_concurrency_in_its_own_section():
     _, settings = written(with_examined_task(setup={"name": "mail"}))
     assert settings.keys() == {"worker mail", "task a"}

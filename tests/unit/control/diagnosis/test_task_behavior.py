@@ -5,7 +5,7 @@ import pytest
 from greenworker.control.checkup import _blocks_heavily
 from greenworker.control.diagnosis.facts import TaskFacts
 from greenworker.control.diagnosis.tasks import summarize_tasks
-from greenworker.control.diagnosis.workers import check_isolation
+from greenworker.control.diagnosis.workers import check_blocking, check_isolation
 from tests.support.diagnosis import summary, with_facts
 
 GREEN = {"isolation": "green", "runs": 9, "longest_block": 0.0, "runtime": 1.0, "is_short": False}
@@ -26,6 +26,15 @@ def test_behavior(runs: int, longest: float, total: float, behavior: str) -> Non
     task = GREEN | {"runs": runs, "longest_block": longest, "blocks_at": "shop.py:7", "has_long_block": longest == 3.0}
     task["blocks_heavily"] = _blocks_heavily(TaskFacts(**task), total)
     assert summary(task).behavior == behavior
+
+
+@pytest.mark.parametrize(
+    ("place", "advice"), [("shop.py:7", "isolation = process"), ("shop.py:7, importing litellm", "[worker] include")]
+)
+def test_the_advice_for_a_task_that_blocks_depends_on_whether_it_was_importing(place, advice):
+    task = GREEN | {"longest_block": 9.0, "blocks_at": place, "has_long_block": True, "blocks_heavily": True}
+    (finding,) = check_blocking(with_facts({"tasks": {"a": task}}))
+    assert advice in finding.fix
 
 
 @pytest.mark.parametrize(
