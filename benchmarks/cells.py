@@ -50,6 +50,7 @@ SAME_SLOTS = "greenworker (Django, 32)"
 ALWAYS_SHARED = "greenworker (Django, always)"
 ONLY_ORM = "greenworker (Django, only ORM)"
 SMALL_WORKER = "greenworker (Django, idle)"
+WITHOUT_FLAGS = ("greenworker (shop, no flags)", "celery (shop, no flags)")
 EIGHT_PROCESSES = "greenworker (--processes 8, green)"
 EIGHT_CHILDREN = "greenworker (--processes 8, tasks in children)"
 NAMED_WORKERS = "greenworker (named workers)"
@@ -279,6 +280,20 @@ def django_cell(
     )
 
 
+def default_cell(title: str, task: str, count: int) -> Cell:
+    """Both workers run the Django project without any flags."""
+    return Cell(
+        title,
+        partial(django_tasks.backlog, task=task, counts=(count, count)),
+        WITHOUT_FLAGS,
+        (
+            Goal("times the tasks/s of prefork", ratio(*WITHOUT_FLAGS, TASKS), least=0.9),
+            Goal("times its CPU time", ratio(*WITHOUT_FLAGS, CPU), most=1.1),
+            Goal("times its memory", ratio(*WITHOUT_FLAGS, mixed.PSS), most=1.1),
+        ),
+    )
+
+
 def kept_cell(title: str, task: str, baseline: str, counts: tuple[int, int], least: float) -> Cell:
     """The arguments are those of ``django_tasks.with_kept_connections``."""
     return Cell(
@@ -441,6 +456,9 @@ CELLS = {
     "fan-out-5000": Cell(
         "5,000 HTTPS calls at once", fan_out.all_at_once, list(fan_out_contenders("fan-out-5000")), once=True, tls=True
     ),
+    "default-webhook": default_cell("Read a row, post it to a server that takes 200 ms, write the row", "deliver", 100),
+    "default-orm": default_cell("One ORM update", "update", 3_000),
+    "default-empty": default_cell("An empty task", "empty", 5_000),
     "django-https": django_cell(
         "Webhook: read a row, `requests.post` over HTTPS, write the row",
         "deliver",

@@ -13,7 +13,8 @@ GREEN = "python -m gevent.monkey --module"
 GREENWORKER = "greenworker worker -A benchmarks.apps.greenworker:app -c {slots} -l WARNING"
 CELERY = "celery -A benchmarks.apps.celery worker -P gevent -c {slots} -l WARNING"
 MIXED = "greenworker worker -A benchmarks.apps.celery_mixed -l WARNING"
-SHOP = "-A benchmarks.apps.shop.celery worker -l INFO"
+PLAIN_SHOP = "-A benchmarks.apps.shop.celery worker"
+SHOP = f"{PLAIN_SHOP} -l INFO"
 POOLED_SHOP = SHOP.replace("shop.celery", "shop.pooled")
 # Older commits, with which ``--pairs`` compares, do not know --thread-safe.
 GREEN_SHOP = f"greenworker {SHOP} --isolation green"
@@ -92,7 +93,7 @@ ASSISTANT_FLAGS = {
 FAN_OUT = "-A benchmarks.apps.celery_fan_out worker -c {slots} -l WARNING"
 _DELIVERING = replace(_LEAN_SHOP, command=f"greenworker {FAN_OUT} --thread-safe", takes_celerys=True)
 REUSING = "greenworker with `reuse_connections`"
-LIMITING = "greenworker with a limit on each host"
+LIMITING = "greenworker with `[host *]`"
 BARE_POOL = "a bare gevent pool"
 FAN_OUT_WORKERS = {
     "greenworker": _DELIVERING,
@@ -165,6 +166,10 @@ CONTENDERS = {
     "greenworker (Django, only ORM)": replace(_SHOP, is_baseline=True),
     "greenworker (Django, idle)": replace(_LEAN_SHOP, command=f"greenworker {SHOP} -c 1"),
     "greenworker (Django, green)": _LEAN_SHOP,
+    "greenworker (shop, no flags)": replace(_LEAN_SHOP, command=f"greenworker {PLAIN_SHOP}"),
+    "celery (shop, no flags)": Contender(
+        "celery-django", f"celery {PLAIN_SHOP}", package="celery", all_processors=True
+    ),
     "greenworker (--processes 8, green)": replace(_LEAN_SHOP, command=f"{_SHOP.command} --processes 8"),
     "greenworker (--processes 8, tasks in children)": replace(
         _LEAN_SHOP, command=f"greenworker {SHOP} --processes 8 -c 8"

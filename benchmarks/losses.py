@@ -40,20 +40,21 @@ class Loss:
     others: Mapping[str, str]
 
 
-_KEEPING = {DJANGO: "at `-c auto`", SAME_SLOTS: "at `-c 32`", ALWAYS_SHARED: "with `always`"}
+_AUTOMATIC = {AUTOMATIC: "with `--thread-safe -c auto`"}
+_KEEPING = {DJANGO: "with `--isolation green -c auto`", SAME_SLOTS: "at `-c 32`", ALWAYS_SHARED: "with `always`"}
 LOSSES = {
-    "django-memory": Loss("A small worker, with one child", PSS, {SMALL_WORKER: ""}, {PREFORK(1): "at `-c 1`"}),
+    "django-memory": Loss(
+        "A small worker, with one child", PSS, {SMALL_WORKER: "at `-c 1`"}, {PREFORK(1): "at `-c 1`"}
+    ),
     "cores-small": Loss(
-        "`--processes 8`, where each process has a child",
+        "Eight worker processes, each with a child",
         cores.AFTER_TASKS,
-        {EIGHT_CHILDREN: ""},
+        {EIGHT_CHILDREN: "with `--processes 8 -c 8`"},
         {"celery (-c 8)": "at `-c 8`"},
     ),
-    "child-noop": Loss("An empty task in a child process", CPU, {CHILDREN_4: ""}, {PREFORK_4: ""}),
-    "invoice": Loss(
-        "Short tasks that compete for a row", SUCCEEDED, {AUTOMATIC: "at `-c auto`"}, {CELERY_NO_FLAGS: ""}
-    ),
-    "report": Loss("Short tasks that compute", SUCCEEDED, {AUTOMATIC: "at `-c auto`"}, {CELERY_NO_FLAGS: ""}),
+    "child-noop": Loss("An empty task in a child process", CPU, {CHILDREN_4: "at `-c 4`"}, {PREFORK_4: "at `-c 4`"}),
+    "invoice": Loss("Short tasks that compete for a row", SUCCEEDED, _AUTOMATIC, {CELERY_NO_FLAGS: ""}),
+    "report": Loss("Short tasks that compute", SUCCEEDED, _AUTOMATIC, {CELERY_NO_FLAGS: ""}),
     "django-raw-wait": Loss(
         "Raw SQL and then a wait of 1 s. Each task "
         "[keeps its connection](../how-to/connections.md#tasks-that-keep-their-connections), unless "
@@ -71,19 +72,19 @@ LOSSES = {
     "partner": Loss(
         "A short backlog for a service that takes 20 calls at once",
         SUCCEEDED,
-        {AUTOMATIC: "at `-c auto`", TUNED[0]: "at `-c 20`"},
+        {**_AUTOMATIC, TUNED[0]: "at `-c 20`"},
         {CELERY_NO_FLAGS: "", BEST_FIXED: "at `-c 20`"},
     ),
     "notify-workers": Loss(
         "Three workers, which each find that service's limit for themselves",
         hazards.LOST,
-        {AUTOMATIC: "at `-c auto`"},
+        _AUTOMATIC,
         {CELERY_NO_FLAGS: ""},
     ),
     "live-blip-early": Loss(
         "Ten calls of 3 s a second, with an outage of 3 s while the concurrency is still rising",
         live.P95,
-        {AUTOMATIC: "at `-c auto`"},
+        _AUTOMATIC,
         {CELERY_NO_FLAGS: "", "celery (-P gevent -c 500)": "on gevent"},
     ),
     "streams-requests": Loss(
@@ -99,9 +100,9 @@ LOSSES = {
         {"arq": "in arq", "taskiq": "in Taskiq"},
     ),
     "order-redis": Loss(
-        "The order of starts with `--processes 2`",
+        "The order of starts in two processes",
         order.P95,
-        {"greenworker (green, 2 processes)": ""},
+        {"greenworker (green, 2 processes)": "with `--thread-safe -c auto --processes 2`"},
         {PREFORK_32: "at `-c 32`"},
     ),
     "fleet": Loss("The load on Redis", fleet.IDLE, {OURS: ""}, {"celery": "on gevent, without heartbeats"}),

@@ -18,6 +18,7 @@ from benchmarks.cells import (
     OURS,
     PREFORK,
     THREADED_POOLS,
+    WITHOUT_FLAGS,
     over_best_celery,
 )
 from benchmarks.contenders import FAN_OUT_SLOTS, SHOP_POOLS
@@ -58,7 +59,7 @@ says which version was measured.
 
 A Celery project gains only once its tasks [run green](isolation.md#the-rule), and more of them at once than in
 Celery. So each section names the flags with which greenworker ran.
-{fan_out}{overhead}{django}{slow_calls}{hazards}{scale_out}{postgresql}{losses}{others}
+{default}{fan_out}{overhead}{django}{slow_calls}{hazards}{scale_out}{postgresql}{losses}{others}
 ## Method
 
 `scripts/bench NAME` repeats a row, with all contenders and the spread, and `--report` puts it on this page.
@@ -71,6 +72,15 @@ Celery. So each section names the flags with which greenworker ran.
 - Rows that measure memory, or that leave the CPUs mostly idle, were measured several at a time.
 
 {places}
+"""
+DEFAULT = """
+## Without flags
+
+A Django project drains a backlog, with PostgreSQL, Redis as broker and result backend, and late acks. Neither worker
+has any flags, so both run two tasks at once, each in a child process. The CPU time and the memory are those of all
+the worker's processes.
+
+{table}
 """
 FAN_OUT = """
 ## Many calls at once
@@ -183,7 +193,8 @@ be slower than prefork for tasks that
 (`django-raw-wait`). `-c auto` grows slowly with slow calls (`slow-calls`), finds a service's limit by having calls
 refused (`notify`), and loses far more calls than prefork when a service begins to hang (`outage-later`).
 
-In this table, the other worker is Celery's prefork pool, unless the row names another.
+In this table, the other worker is Celery's prefork pool, unless the row names another. Where a row shows no flags,
+greenworker runs its own App, with a slot for each task.
 
 {table}
 """
@@ -216,6 +227,7 @@ def _page(cells: Mapping[str, Measured]) -> str:
     def take(names: Iterable[str]) -> dict[str, Measured]:
         return {name: others.pop(name) for name in list(names) if name in others}
 
+    default = take(name for name, cell in others.items() if WITHOUT_FLAGS[0] in cell.contenders)
     losses = take(LOSSES)
     django = take(name for name, cell in others.items() if ALL_CORES in cell.contenders)
     hazards = take(name for name, cell in others.items() if LOST in cell.medians().get(AUTOMATIC, ()))
@@ -225,6 +237,7 @@ def _page(cells: Mapping[str, Measured]) -> str:
     on_postgresql = take(["postgresql"])
     postgresql_units = (TASKS, postgresql.WORKER_CPU, postgresql.SERVER_CPU)
     return TEXT.format(
+        default=_section(DEFAULT, _worker_rows(default, (TASKS, CPU, PSS)), default),
         fan_out=_fan_out_section(take(FAN_OUT_SLOTS)),
         overhead=_section(OVERHEAD, _overhead_rows(overhead), overhead),
         django=_section(
@@ -392,7 +405,8 @@ def _worker_rows(measured: Mapping[str, Measured], units: tuple[str, ...]) -> It
         label = f"`{name}`"
         for who, medians in cell.medians().items():
             figures = " | ".join(number(medians[unit]) for unit in units)
-            yield f"| {title} | {who.removesuffix(' (no flags)')} | {figures} | {label} |"
+            worker = who.partition(" (")[0] if who.endswith("no flags)") else who
+            yield f"| {title} | {worker} | {figures} | {label} |"
             title = label = ""
 
 
