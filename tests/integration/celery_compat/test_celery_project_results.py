@@ -75,6 +75,49 @@ def test_results_are_stored_after_redis_outage_without_rerunning_tasks(
 
 
 @pytest.mark.full
+@places
+def test_hundreds_of_tasks_share_a_few_connections_to_a_database(
+    tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest, ini: Ini
+) -> None:
+    skip_or_fail(request, postgres.missing())
+    with Postgres(CONNECTIONS + 1) as server, worker(tmp_path, rabbitmq_url, f"db+{server.url()}", ini) as shop:
+        ids = send(rabbitmq_url, "shop.note", 200)
+        wait_until(lambda: server.execute("SELECT to_regclass('celery_taskmeta')") != [(None,)], what="the tables")
+        stored = "SELECT count(*) FROM celery_taskmeta WHERE status = 'SUCCESS'"
+        wait_until(lambda: server.execute(stored) == [(len(ids),)], 30.0, "the results of all tasks")
+        assert "too many" not in server.log
+        assert "Results cannot be stored" not in shop.output
+
+
+@pytest.mark.full
+@places
+def test_django_celery_results_stores_a_chord_larger_than_the_connection_limit(
+    tmp_path: Path, redis_url: str, request: pytest.FixtureRequest, ini: Ini
+) -> None:
+    skip_or_fail(request, postgres.missing())
+    (tmp_path / "shop.py").write_text(load_program("celery_project_results/django_project"))
+    with Postgres(25) as server:  # the worker's pool of 20, and the client
+        environ = {"BROKER": redis_url, "DATABASE_PORT": str(server.port)}
+
+        def run(action: str) -> str:
+            command, env = [sys.executable, "shop.py", action], environment(tmp_path, environ)
+            return subprocess.check_output(command, cwd=tmp_path, env=env, text=True, timeout=55.0)
+
+        run("migrate")
+        with Worker(tmp_path, app="shop", ini=ini, environ=environ) as shop:
+            assert run("call").splitlines() == [str(2 * sum(range(200))), "KeyError('no such order')"]
+            assert shop.stop() == 0
+        stored = "SELECT task_name, status, count(task_args) FROM django_celery_results_taskresult"
+        assert server.execute(f"{stored} GROUP BY 1, 2 ORDER BY 1, 2") == [
+            ("shop.double", "SUCCESS", 200),
+            ("shop.fail", "FAILURE", 1),
+            ("shop.total", "REVOKED", 10),
+            ("shop.total", "SUCCESS", 2),
+        ]
+        assert "too many" not in server.log
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("ini", [GREEN, {}], ids=["green", "default"])
 def test_a_retry_does_not_wait_for_the_result_backend(
     tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest, ini: Ini
