@@ -63,10 +63,9 @@ class LimitedScene(Scene):
         return survey(self.client, ["celery"], nodes=False).queues[0]
 
     def counted(self) -> int:
-        """Return the number of tasks that ``greenworker queues`` shows as waiting, delayed or paused."""
+        """Return the number of tasks that ``greenworker queues`` shows as waiting or delayed, as paused ones are."""
         shown = json.loads(self.command("queues", "--json", "-Q", "celery", "-t", "0.1"))
-        paused = sum(each["waiting"] for each in shown["paused_tasks"])
-        return (shown["queues"]["celery"]["depth"] or 0) + shown["delayed"] + paused
+        return (shown["queues"]["celery"]["depth"] or 0) + shown["delayed"]
 
     def finished(self) -> int:
         return sum(not line["begins"] for line in self.journal.lines())
