@@ -186,9 +186,11 @@ def test_a_global_httpx_client_keeps_its_limit(project: Project, kind: str, flag
     def running() -> int:
         return len(list(project.folder.glob("calling-*")))
 
+    # With reuse_connections, the worker sees that calls wait for the client, and then starts no more tasks.
+    started = HTTPX_LIMIT + 1 if "reuse" in flags else 150
     with serving() as service, project.worker(kind, *flags.split(), "-c", "200"):
         results = project.send("call", [(library, f"http://127.0.0.1:{service.server_port}/")] * 150)
-        wait_until(lambda: len(service.calls) >= HTTPX_LIMIT and running() == 150, timeout=40)
+        wait_until(lambda: len(service.calls) >= HTTPX_LIMIT and running() >= started, timeout=40)
         service.released.set()
         assert outcomes(results) == [200] * 150
 
