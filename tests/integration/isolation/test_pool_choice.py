@@ -81,6 +81,7 @@ def test_processes_still_share_one_import_after_a_second_start(open_scene: OpenS
 def test_named_workers_each_get_their_pool(open_scene: OpenScene, environ: dict[str, str]) -> None:
     scene = open_scene("redis", results="redis")
     sections = {
+        "results": {"url": scene.results_url},
         "worker first": {"processes": 2, "concurrency": 2},
         "worker second": {"concurrency": 2},
         "worker green": {"isolation": "green"},
