@@ -28,7 +28,7 @@ from benchmarks.servers import slow_server
 from benchmarks.stand import Stand
 from benchmarks.trial import Trial
 
-PYTHON = "3.11"  # the records hold for it, with the versions in constraints.txt
+PYTHON = "3.15"  # the records hold for it, with the versions in constraints.txt
 TOLERANCE = 0.05
 TRIES = 2
 WARMUP_TASKS = 50

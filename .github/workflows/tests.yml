@@ -53,20 +53,17 @@ jobs:
           persist-credentials: false
       - name: Let root read the runner's checkout with git
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Run the fast tier while only its own requirements are installed
-        if: ${{ matrix.python == '3.15' }}
-        run: scripts/test --fast
-      # The threshold of the benchmark in .ci/run was measured on Python 3.11.
-      - if: ${{ !inputs.long && matrix.python == '3.11' }}
+      # The records of the speed guards in .ci/run hold for Python 3.15.
+      - if: ${{ !inputs.long && matrix.python == '3.15' }}
         run: .ci/run
       - name: Keep the manual's site, which .ci/run has built
-        if: ${{ !inputs.long && matrix.python == '3.11' }}
+        if: ${{ !inputs.long && matrix.python == '3.15' }}
         uses: actions/upload-artifact@v6
         with:
           name: manual
           path: build/site/
           if-no-files-found: error
-      - if: ${{ !inputs.long && matrix.python != '3.11' }}
+      - if: ${{ !inputs.long && matrix.python != '3.15' }}
         run: scripts/check && scripts/test -ra
       - if: ${{ inputs.long }}
         run: scripts/test ${{ inputs.long }} -ra

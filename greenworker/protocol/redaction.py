@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from itertools import islice
-from os.path import commonprefix
+from itertools import islice, takewhile
+from operator import eq
 from typing import Any
 from urllib.parse import quote, quote_plus
 
@@ -90,8 +90,13 @@ def _mask_secret(text: str, secret: str) -> str:
         if len(form) > CUT_SECRET_CHARS:
             before, *parts = text.split(form[:CUT_SECRET_CHARS])
             rest = form[CUT_SECRET_CHARS:]
-            text = "***".join([before, *(part[len(commonprefix([rest, part])) :] for part in parts)])  # noqa: RUF071
+            text = "***".join([before, *(part[_common_length(rest, part) :] for part in parts)])
     return text
+
+
+def _common_length(first: str, second: str) -> int:
+    """Return how many characters both texts have in common at their start."""
+    return sum(takewhile(bool, map(eq, first, second)))
 
 
 def with_masked_errors(fields: Mapping[str, Any]) -> dict[str, Any]:

@@ -23,7 +23,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from opentelemetry import context, propagate, trace
-from opentelemetry.instrumentation.instrumentor import BaseInstrumentor  # type: ignore[attr-defined]
+from opentelemetry.instrumentation.instrumentor import BaseInstrumentor
 from opentelemetry.trace import Span, SpanKind, Status, StatusCode
 
 import greenworker
@@ -34,7 +34,7 @@ MAX_SPANS = 10_000  # spans of runs that other tasks may follow, and of sends in
 RUN_SPAN: ContextVar[Span | None] = ContextVar("greenworker_span", default=None)  # the current task's span
 
 
-class GreenworkerInstrumentor(BaseInstrumentor):  # type: ignore[misc]
+class GreenworkerInstrumentor(BaseInstrumentor):
     """``instrument`` takes an optional ``tracer_provider`` (default: the global one). ``uninstrument`` undoes it."""
 
     def instrumentation_dependencies(self) -> Collection[str]:

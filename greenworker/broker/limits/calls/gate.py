@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import partial
+from functools import partial, wraps
 from types import FrameType
 from typing import Any
 
@@ -212,6 +212,7 @@ class CallGate:
         self._follows_threads = True
         start = threading.Thread.start
 
+        @wraps(start)
         def start_for_run(thread: threading.Thread) -> None:
             setattr(thread, STARTED_BY, self._run())
             setattr(thread, STARTED_WITHIN, self._enclosing())
