@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import math
 import socket
 import ssl
 import struct
@@ -304,19 +305,32 @@ class AmqpConnection(pyamqp.Connection):
     def drain_events(self, timeout: float | None = None) -> None:
         """Wait for and handle one ordinary method, or all fast-path deliveries that have arrived.
 
-        Raise TimeoutError after ``timeout`` seconds. If ``timeout`` is None, close the connection and raise
-        RecoverableConnectionError after ``reply_timeout``. Unlike in py-amqp, heartbeats do not extend the wait.
+        Raise TimeoutError after ``timeout`` seconds. Without a timeout, py-amqp is waiting for a reply. Then close the
+        connection and raise RecoverableConnectionError after ``reply_timeout``, or if the broker misses two heartbeats.
         """
-        seconds = self.reply_timeout if timeout is None else timeout
-        deadline = time.monotonic() + seconds
+        if timeout is not None:
+            self._read_method(timeout)
+            return
+        started_at = time.monotonic()
         try:
-            while not self.blocking_read(max(0.0, deadline - time.monotonic())):
-                pass
+            self._read_method(self.reply_timeout, max_silence=2 * (self.heartbeat or math.inf))
         except TimeoutError:
-            if timeout is not None:
-                raise
             self.collect()
-            raise RecoverableConnectionError(f"no answer from the broker within {self.reply_timeout:g} s") from None
+            waited = time.monotonic() - started_at
+            raise RecoverableConnectionError(f"no answer from the broker within {waited:.3g} s") from None
+
+    def _read_method(self, timeout: float, max_silence: float = math.inf) -> None:
+        """Read until a method has been handled. Unlike in py-amqp, heartbeats do not extend the timeout."""
+        deadline = time.monotonic() + timeout
+        is_handled = False
+        while not is_handled:
+            left = max(0.0, deadline - time.monotonic())
+            try:
+                is_handled = self.blocking_read(min(left, max_silence))
+            except TimeoutError:
+                if left <= max_silence:
+                    raise
+                is_handled = self.blocking_read(0.0)  # after a blocked loop, eventlet fires timers before it polls
 
     def blocking_read(self, timeout: float | None = None) -> bool:
         """Handle buffered input, or else read once and handle that. Return False if no method was complete.

@@ -14,6 +14,8 @@ print("freeze", flush=True)
 sys.stdin.readline()
 began = time.monotonic()
 try:
+    if sys.argv[2] == "awaiting a reply":
+        source.start([QueueSpec("another")], 10)
     pump_quiet(source, 20)
 except ConnectionLostError:
     lost_after = time.monotonic() - began

@@ -74,7 +74,8 @@ def test_failover_uses_first_reachable_broker(pool: str, rabbitmq: RabbitMQ, rab
 
 
 @in_full_each_pool
-def test_heartbeats_keep_idle_connection_alive_and_detect_frozen_one(pool: str, rabbitmq: RabbitMQ) -> None:
+@pytest.mark.parametrize("state", ["idle", "awaiting a reply"])
+def test_heartbeats_keep_idle_connection_alive_and_detect_frozen_one(pool: str, state: str, rabbitmq: RabbitMQ) -> None:
     """The proxy freezes when the process asks for it on stdout. Until then the connection must stay up."""
     import subprocess
     import sys
@@ -85,7 +86,7 @@ def test_heartbeats_keep_idle_connection_alive_and_detect_frozen_one(pool: str, 
     with Proxy(rabbitmq.port) as proxy:
         script = load_program("amqp_connection/heartbeats")
         with subprocess.Popen(
-            [sys.executable, "-c", patched_source(pool, script), rabbitmq.url_of(vhost, proxy.port)],
+            [sys.executable, "-c", patched_source(pool, script), rabbitmq.url_of(vhost, proxy.port), state],
             cwd=ROOT,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
