@@ -96,12 +96,13 @@ to keep its core busy.
 
 The rate counts the successful deliveries in {measured:g} s of a backlog, after the same warm-up for all workers. With
 a `Session`, Celery and Dramatiq get {session_warmup:g} s instead, because they load the CA certificates for each new
-connection. The memory is that of all processes (PSS). On version 0.11.0, which examined the task in a child even
-with `--thread-safe`, it includes that child.
+connection. The memory is that of all processes (PSS).
 """
 HEALTHY_HOSTS = """\
 In `scripts/bench fan-out`, all hosts are healthy. The `httpx.Client` may open and keep `-c` connections,
-whereas `httpx.Client()` has the default limits. The `PoolManager` has one SSL context for all of its connections."""
+whereas `httpx.Client()` has the default limits. The `PoolManager` has one SSL context for all of its connections.
+The bare pool makes the same calls without a broker, so no worker on gevent can be faster. The row with `[host *]` has
+a [limit](../how-to/host-limits.md) that few calls reach, and shows what counting them costs."""
 ONE_HOST = "In `scripts/bench fan-out-one-host`, all calls go to the same host."
 BROKEN_HOSTS = f"""\
 `scripts/bench fan-out-hosts` has 1,000 hosts. A seventh of them answer 503, refuse the connection, or hang until the
@@ -163,8 +164,7 @@ SLOW_CALLS = """
 
 A Celery project calls a local stand-in for a language model, through the `openai` SDK with one global client or through
 LangGraph. All calls are queued on Redis before the worker starts, and N is 100. The worker has two cores, and the
-seconds count from its command. The memory is that of all its processes (PSS), with the examining child on
-version 0.11.0.
+seconds count from its command. The memory is that of all its processes (PSS).
 
 {table}
 """
@@ -187,10 +187,8 @@ The server runs with `fsync` off. The other queues keep a record of each task, a
 LOSING = """
 ## Where it loses
 
-Green threads gain nothing for short tasks that compute or compete for a row (`scripts/bench report invoice`). They can
-be slower than prefork for tasks that
-[keep their database connection](../how-to/connections.md#tasks-that-keep-their-connections) while they wait
-(`django-raw-wait`). `-c auto` grows slowly with slow calls (`slow-calls`), finds a service's limit by having calls
+Green threads gain nothing for short tasks that compute or compete for a row (`scripts/bench report invoice`).
+`-c auto` grows slowly with slow calls (`slow-calls`), finds a service's limit by having calls
 refused (`notify`), and loses far more calls than prefork when a service begins to hang (`outage-later`).
 
 In this table, the other worker is Celery's prefork pool, unless the row names another. Where a row shows no flags,

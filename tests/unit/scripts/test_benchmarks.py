@@ -187,8 +187,8 @@ def test_failed_runs_count_towards_neither_rate_nor_run_time() -> None:
     assert [value for _, value in goals("invoice", cell)] == [25, 1.5, 2]
     assert not list(goals("crawl", cell))
     assert [value for _, value in goals("crawl", curve({AUTOMATIC: ours, f"{AUTOMATIC}@abc": celery}))] == [1.5]
-    text = page.files({**record.read(), "invoice": cell})[page.PAGE]()
-    assert "| successful tasks/s | 1.5 at `-c auto` | 1 | `invoice` |" in text
+    text = page.files({"invoice": cell})[page.PAGE]()
+    assert "| successful tasks/s | 1.5 | 1 | `invoice` |" in text
 
 
 @pytest.mark.parametrize("name", LOSSES)
