@@ -90,6 +90,10 @@ class SlotCount(Integer):
 
     default: int = 1_000
 
+    @property
+    def expected(self) -> str:
+        return f"an integer from {self.minimum} to {self.maximum}, or auto"
+
     def parse(self, text: str) -> int:
         return AutoSlots(self.default) if text.lower() == "auto" else Integer.parse(self, text)
 

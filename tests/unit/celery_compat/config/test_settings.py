@@ -285,7 +285,7 @@ def test_each_error_names_setting_expected_value_and_fix() -> None:
     with pytest.raises(SettingsError) as caught:
         merged(project(**wrong))
     assert {problem.partition(" ")[0] for problem in caught.value.problems} == set(wrong)
-    text = "worker_concurrency of the Celery project: expected an integer from 1 to 1000000; got 'many'. Fix"
+    text = "worker_concurrency of the Celery project: expected an integer from 1 to 1000000, or auto; got 'many'. Fix"
     assert any(problem.startswith(text) for problem in caught.value.problems)
 
 
