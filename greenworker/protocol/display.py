@@ -13,6 +13,8 @@ import re
 from collections.abc import Iterable
 from typing import Any, NoReturn
 
+from greenworker.base.frozen import DICTS
+
 MAX_REPR_CHARS = 1024  # same as Celery's argsrepr
 MAX_TEXT_CHARS = 10_000  # for an exception's message
 MAX_REPR_LEVELS = 3  # levels of nested containers, same as Celery's task_repr_maxlevels
@@ -108,7 +110,7 @@ class _ReprWriter:
             self._put(_int_repr(value))
         elif isinstance(value, (str, bytes, bytearray)):
             self._put(repr(value[: self.remaining + 1]))  # slice first, to avoid the repr of a huge value
-        elif isinstance(value, dict):
+        elif isinstance(value, DICTS):
             self._dict(value, levels)
         elif isinstance(value, (list, tuple, set, frozenset)):
             self._sequence(value, levels)

@@ -10,6 +10,7 @@ from operator import eq
 from typing import Any
 from urllib.parse import quote, quote_plus
 
+from greenworker.base.frozen import DICTS
 from greenworker.protocol.display import MAX_REPR_CHARS, bounded_repr, shorten
 from greenworker.protocol.tracebacks import MAX_TRACEBACK_CHARS
 
@@ -53,7 +54,7 @@ def secrets_in(value: Any, *, is_secret: bool = False) -> Iterator[str]:
     found = [(value, is_secret)]
     for each, is_hidden in found:  # which grows meanwhile
         room = MAX_VALUES - len(found)
-        if isinstance(each, dict):
+        if isinstance(each, DICTS):
             items = list(islice(each.items(), room))
             found += [(item, is_hidden or is_secret_name(key)) for key, item in items]
         elif isinstance(each, list | tuple):

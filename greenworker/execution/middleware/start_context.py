@@ -29,6 +29,7 @@ from types import NoneType, SimpleNamespace
 from typing import Any, ClassVar
 from uuid import UUID
 
+from greenworker.base.frozen import DICTS
 from greenworker.execution.middleware.base import Hook, Middleware
 from greenworker.execution.request import Request
 from greenworker.green.shared import keep_thread_locals
@@ -183,7 +184,7 @@ def _parts(value: Any) -> Collection[Any] | None:
     """Return the items of a built-in container or the fields of a record, or None for any other object."""
     kind = type(value)
     if kind.__module__ in ("builtins", "collections") or issubclass(kind, tuple):
-        if issubclass(kind, dict):
+        if issubclass(kind, DICTS):
             return [*value, *value.values()]
         if issubclass(kind, list | tuple | set | frozenset):
             return list(value)

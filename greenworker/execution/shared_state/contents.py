@@ -24,6 +24,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple
 
+from greenworker.base.frozen import DICTS, FROZEN_DICTS
 from greenworker.execution.shared_state import objects
 
 MAX_ITEMS = 2_000  # A larger container is a table or a cache, and is not compared.
@@ -36,8 +37,17 @@ SEQUENCE = "sequence"  # by position, as in a list or a buffer
 WRAPPED = "wrapped"  # inside one of the WRAPPERS, which is not compared itself, but leads to other objects
 
 CACHED_FUNCTION_TYPE = type(functools.cache(id))  # The class of functions with an lru_cache has no public name.
-WRAPPERS = (tuple, types.MethodType, staticmethod, classmethod, partial, CACHED_FUNCTION_TYPE, ContextVar)
-CONTAINERS: tuple[Any, ...] = (dict, list, tuple, set, deque)
+READ_ONLY_CONTAINERS = (tuple, frozenset, types.MappingProxyType, *FROZEN_DICTS)
+WRAPPERS = (
+    *READ_ONLY_CONTAINERS,
+    types.MethodType,
+    staticmethod,
+    classmethod,
+    partial,
+    CACHED_FUNCTION_TYPE,
+    ContextVar,
+)
+CONTAINERS: tuple[Any, ...] = (*DICTS, list, tuple, set, frozenset, deque)
 ARRAY_CLASSES = ("numpy.ndarray", "array.array", "bytearray.bytearray")  # A built-in class counts as its own package.
 
 Contents = tuple[Iterable[Any], list[Any]]  # the keys, and the values in the same order

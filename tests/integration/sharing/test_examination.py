@@ -1,4 +1,4 @@
-"""An examination finds the habits that share state, and passes the harmless ones. CI repeats this on Python 3.12."""
+"""An examination finds the habits that share state, and passes the harmless ones. CI repeats this on Python 3.11."""
 
 from __future__ import annotations
 
@@ -87,6 +87,11 @@ def test_libraries_that_rewrite_their_globals_in_each_run(tmp_path: Path, module
 def test_lazy_imports_are_neither_triggered_nor_findings(tmp_path: Path) -> None:
     (tmp_path / "loud.py").write_text("import traceback; traceback.print_stack()")
     check_tasks(tmp_path, "lazy")
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="older versions have no frozendict")
+def test_a_read_only_container_hides_no_shared_state(tmp_path: Path) -> None:
+    check_tasks(tmp_path, "read_only")
 
 
 @pytest.mark.full
