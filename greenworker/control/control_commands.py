@@ -7,7 +7,7 @@ file order. Keyword-only parameters follow ``destination`` in the client method,
 import dataclasses
 import logging
 from collections import Counter
-from signal import SIGUSR1
+from signal import Signals
 from typing import Annotated, Any
 
 from greenworker.app.remote.commands import (
@@ -74,7 +74,7 @@ def revoke(node: Node, task_id: TaskIds, *, terminate: Terminate = False, signal
     node.app.note_revoked([each for each in ids if each not in started])
     if not terminate:
         return {"ok": f"tasks {', '.join(ids)} flagged as revoked"}
-    node.dispatcher.terminate(ids, soft=_is_soft(signal))
+    node.dispatcher.terminate(ids, signal=_find_signal(signal))
     return {"ok": f"terminate: {_names(running) or 'tasks unknown'}"}
 
 
@@ -95,7 +95,7 @@ def revoke_by_stamped_headers(
     if not terminate:
         return {"ok": f"headers {headers} flagged as revoked, but not terminated"}
     running = node.dispatcher.running((), stamp_list)
-    node.dispatcher.terminate((), stamp_list, soft=_is_soft(signal))
+    node.dispatcher.terminate((), stamp_list, signal=_find_signal(signal))
     return {
         "ok": f"headers {headers} revoked: {_names(running)}" if running else f"headers {headers} were not terminated"
     }
@@ -242,9 +242,10 @@ def close_breaker(
     return {"ok": f"closed {len(closed)} circuit breaker(s)" if closed else "no such circuit breaker is open"}
 
 
-def _is_soft(signal: str | int | None) -> bool:
-    """Return whether ``signal``, a name or a number, is the one with which Celery's pool raises a soft time limit."""
-    return str(signal).upper().removeprefix("SIG") in ("USR1", str(SIGUSR1.value))
+def _find_signal(signal: str | int | None) -> Signals | None:
+    """Return the signal with this name or number, or None if there is none."""
+    name = str(signal or TERMINATE_SIGNAL).upper().removeprefix("SIG")
+    return next((each for each in Signals if name in (each.name.removeprefix("SIG"), str(each.value))), None)
 
 
 def _names(requests: list[Request]) -> str:

@@ -134,9 +134,13 @@ class Ignored(Outcome):
 
 @record
 class Revoked(Outcome):
-    """The task was skipped or terminated. ``reason`` is "expired", "revoked", "terminated" or "superseded by ID"."""
+    """The task was skipped or terminated. ``reason`` is "expired", "revoked", "terminated" or "superseded by ID".
+
+    ``by_sigterm``: in a child, the project's handler for SIGTERM decides what happens, if there is one.
+    """
 
     reason: str
+    by_sigterm: bool = False
 
     state = result_state = REVOKED
 

@@ -45,7 +45,12 @@ class RunningTasks:
         ]
 
     def terminate(
-        self, ids: Collection[str], stamps: Collection[str] = (), error: type[Exception] | None = None
+        self,
+        ids: Collection[str],
+        stamps: Collection[str] = (),
+        error: type[Exception] | None = None,
+        *,
+        by_sigterm: bool = False,
     ) -> int:
         """Terminate the running tasks with one of these ids or stamps as REVOKED, and return their number.
 
@@ -54,7 +59,7 @@ class RunningTasks:
         Raise CannotTerminateError if there are any and the pool cannot interrupt them. To keep other tasks from
         starting, use ``Dispatcher.revoke``.
         """
-        return self._terminate(self.find(ids, stamps), Revoked("terminated"), error)
+        return self._terminate(self.find(ids, stamps), Revoked("terminated", by_sigterm), error)
 
     def terminate_all(self, pattern: str, *, requeue: bool) -> int:
         """Like ``terminate``, for the tasks whose names match. With ``requeue``, they run again from the start."""

@@ -401,20 +401,27 @@ class ChildWorker:
                     self._pending.append(self._interrupts.receive())
         while run is not None and self._pending:
             number, exc = self._pending.pop()  # the newest first: a hard limit overrides a soft one
-            if number == run.number:
+            if number == run.number and not self._is_left_to_handler(run, exc, stack):
                 if isinstance(exc, StopTask):
                     run.subject.stopping = exc.args[0]
                     if run.subject.has_succeeded and run.subject.stopping == Requeued():  # a shutdown has to know
                         self.send(ReportKind.BODY_ENDED, True)
-                    if isinstance(run.subject.stopping, Revoked) and run.admit(exc):
-                        self._call_sigterm_handler(stack)
                 self._interrupter.throw(exc, partial(run.admit, exc))
 
-    def _call_sigterm_handler(self, stack: FrameType | None) -> None:
-        """Prefork terminates a task with SIGTERM, so projects clean up in a handler for that."""
+    def _is_left_to_handler(self, run: ChildRun, exc: BaseException, stack: FrameType | None) -> bool:
+        """Call the project's handler for SIGTERM if prefork would. Return whether it lets the task go on."""
+        outcome = exc.args[0] if isinstance(exc, StopTask) else None
+        if not (isinstance(outcome, Revoked) and outcome.by_sigterm and run.interruptible):
+            return False
         handler = signal.getsignal(signal.SIGTERM)
-        if callable(handler) and handler is not self._own_sigterm_handler:
+        if not callable(handler) or handler is self._own_sigterm_handler:
+            return False
+        self.send(ReportKind.HANDLING)
+        try:
             handler(signal.SIGTERM, stack)
+        except SystemExit:
+            return False
+        return True
 
     def stop(self) -> None:
         """Send ``worker_process_shutdown``, and flush what the process has buffered."""

@@ -15,6 +15,7 @@ import logging
 import sys
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from signal import Signals
 
 from greenworker.base import patterns
 from greenworker.base.clock import Clock, Timer
@@ -393,10 +394,10 @@ class Dispatcher:
         """See RunningTasks.find."""
         return self._running.find(ids, stamps)
 
-    def terminate(self, ids: Collection[str], stamps: Collection[str] = (), *, soft: bool = False) -> int:
-        """See RunningTasks.terminate. With ``soft``, raise SoftTimeLimitExceeded, without arguments, in the tasks."""
-        error = self._soft_limit_error if soft else None
-        return self._running.terminate(ids, stamps, error)
+    def terminate(self, ids: Collection[str], stamps: Collection[str] = (), *, signal: Signals | None = None) -> int:
+        """See RunningTasks.terminate. As in prefork, SIGUSR1 raises SoftTimeLimitExceeded in the tasks instead."""
+        error = self._soft_limit_error if signal is Signals.SIGUSR1 else None
+        return self._running.terminate(ids, stamps, error, by_sigterm=signal is Signals.SIGTERM)
 
     def terminate_all(self, pattern: str, *, requeue: bool) -> int:
         """See RunningTasks.terminate_all."""

@@ -62,12 +62,24 @@ def test_terminate_raises_system_exit(scene: Scene, isolation: str) -> None:
     wait_until(lambda: running.state == "REVOKED", 20, "the state REVOKED", lambda: running.state)
 
 
-def test_terminate_calls_the_tasks_handler_for_sigterm(scene: Scene) -> None:
-    running = scene.call("handle_sigterm")
+@pytest.mark.parametrize(("reaction", "state"), [("flag", "SUCCESS"), ("raise", "FAILURE"), ("exit", "REVOKED")])
+def test_terminate_leaves_a_task_to_its_handler_for_sigterm(scene: Scene, reaction: str, state: str) -> None:
+    running = scene.call("handle_sigterm", reaction)
     scene.wait_notes(1, running)
     scene.client.control.revoke(running.id, terminate=True)
-    assert scene.wait_notes(2, running)[1]["signum"] == signal.SIGTERM
+    _, handled, last = scene.wait_notes(3, running)
+    assert (handled["signum"], last["event"]) == (signal.SIGTERM, "cleaned up")
+    wait_until(lambda: running.state == state, 20, f"the state {state}", lambda: running.state)
+
+
+def test_sigkill_ends_a_task_that_ignores_sigterm(scene: Scene) -> None:
+    running = scene.call("handle_sigterm", "ignore")
+    scene.wait_notes(1, running)
+    scene.client.control.revoke(running.id, terminate=True)
+    scene.wait_notes(2, running)
+    scene.client.control.revoke(running.id, terminate=True, signal="SIGKILL")
     wait_until(lambda: running.state == "REVOKED", 20, "the state REVOKED", lambda: running.state)
+    assert len(scene.wait_notes(2, running)) == 2
 
 
 @pytest.mark.full

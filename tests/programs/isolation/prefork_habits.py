@@ -5,6 +5,7 @@ import multiprocessing.util
 import os
 import signal
 import subprocess
+import sys
 import termios
 import time
 from pathlib import Path
@@ -78,7 +79,21 @@ for isolation in "green", "process":
 
 
 @app.task(name="tests.handle_sigterm", bind=True)
-def handle_sigterm(self):
-    signal.signal(signal.SIGTERM, lambda signum, frame: note(event="handled", id=self.request.id, signum=signum))
-    begin(self)
-    time.sleep(600)
+def handle_sigterm(self, reaction):
+    def handle(signum, frame):
+        flags.add(self.request.id)
+        note(event="handled", id=self.request.id, signum=signum)
+        if reaction == "exit":
+            sys.exit(1)
+        if reaction == "raise":
+            raise RuntimeError("cancelled")
+
+    previous = signal.signal(signal.SIGTERM, handle)
+    try:
+        begin(self)
+        while reaction == "ignore" or self.request.id not in flags:
+            time.sleep(0.01)
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+        time.sleep(1.5)  # longer than a terminated task gets without a handler
+        note(event="cleaned up", id=self.request.id)

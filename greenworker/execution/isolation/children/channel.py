@@ -77,6 +77,7 @@ class ReportKind(enum.IntEnum):
     PAUSED = 8  # the time limits stop while the run is examined
     RESUMED = 9  # with the seconds that the body has had so far
     INTERIM = 10  # with the state for Handoff.conclude, in case the child dies before it is DONE
+    HANDLING = 11  # the project's handler for SIGTERM has taken a termination, so the task may go on
 
 
 class Usage(NamedTuple):

@@ -42,7 +42,7 @@ from greenworker.execution.isolation.children.fork_server import ForkServer, kil
 from greenworker.execution.isolation.children.handoff import Handoff, handoff_failure
 from greenworker.execution.isolation.children.overhead import Overhead
 from greenworker.execution.middleware.base import HookLists
-from greenworker.execution.outcome import Outcome, TimedOut
+from greenworker.execution.outcome import Outcome, Revoked, TimedOut
 from greenworker.execution.request import Request
 from greenworker.green.stacks import Location
 
@@ -92,6 +92,7 @@ class ChildProcess:
         self._interim: Any = None  # see ReportKind.INTERIM
         self._exit_code: int | None = None
         self._entries: list[TimerEntry] = []
+        self._kill_entry: TimerEntry | None = None  # the one that kills it after its task was told to stop
         self._overhead: Overhead | None = None  # of its current job, if that is examined
         self._jobs, jobs = socket.socketpair()
         self._reports, reports = socket.socketpair()
@@ -183,6 +184,8 @@ class ChildProcess:
             elif kind == ReportKind.RESUMED:
                 if is_paused:
                     self._start_limits(request, value)
+            elif kind == ReportKind.HANDLING:
+                self._leave_to_handler(request)
             else:
                 self._on_report(kind, value)
 
@@ -259,12 +262,19 @@ class ChildProcess:
         self._is_interrupted = True
         if isinstance(exc, StopTask) and not self._stopped:
             self._stopped = self.retired = True
-            self._entries.append(self._services.timer.call_later(KILL_DELAY, self._kill_group))
+            self._kill_entry = self._services.timer.call_later(KILL_DELAY, self._kill_group)
+            self._entries.append(self._kill_entry)
         with suppress(OSError):  # it has died, which its slot notices
             if self._exit_code is None:
                 self._reports.send(frame(pickle.dumps((self._number, exc))))
                 kill(self.pid, INTERRUPT_SIGNAL)
         return True
+
+    def _leave_to_handler(self, request: Request) -> None:
+        """Do not kill the child, unless its task has been stopped for another reason meanwhile."""
+        if self._kill_entry is not None and isinstance(request.stopping, Revoked) and request.stopping.by_sigterm:
+            self._kill_entry.cancel()
+            self._stopped = False
 
     def is_alive(self) -> bool:
         """Return whether an idle child is still there. It never writes to this socket, so a read means its end."""
