@@ -130,7 +130,7 @@ class Rules:
         self.project = project
         self._parse = parse
         self._writes_of_running_tasks: dict[Place, Write] = {}  # the latest for each place
-        self._met_objects: dict[Site, MetObjects] = {}
+        self._met_objects: dict[tuple[str | None, Site], MetObjects] = {}  # the latest for a task name, and for any
         self._left_values: dict[tuple[str, Site], LeftValue] = {}  # the latest for each task name and site
 
     def visit(self, run: WatchedRun, site: Site, frame: FrameType, function: ParsedFunction) -> bool:
@@ -244,8 +244,8 @@ class Rules:
         After ``client = get_client()``, only that shows whether the function returns a new client or a cached one.
         """
         chain_ids = set(map(id, holder.chain))
-        met = self._met_objects.get(site)
-        if met is not None:
+        keys = (run.task, site), (None, site)  # Several tasks may each pass their own client to one function.
+        for met in filter(None, map(self._met_objects.get, keys)):
             met_ids = {id(reference()) for reference in met.references}
             if chain_ids & met_ids:
                 is_same_run = met.run_started_at == run.started_at
@@ -259,7 +259,7 @@ class Rules:
         for value in holder.chain:
             with suppress(TypeError):  # Lists and dictionaries have no weak references.
                 references.append(weakref.ref(value))
-        self._met_objects[site] = MetObjects(run.started_at, references)
+        self._met_objects.update(dict.fromkeys(keys, MetObjects(run.started_at, references)))
         return False
 
     def _ids_kept_for_thread(self, frame: FrameType) -> set[int]:

@@ -89,6 +89,10 @@ def test_lazy_imports_are_neither_triggered_nor_findings(tmp_path: Path) -> None
     check_tasks(tmp_path, "lazy")
 
 
+def test_tasks_that_share_a_helper_do_not_hide_each_other(tmp_path: Path) -> None:
+    run_program(tmp_path, "common_helper")
+
+
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="older versions have no frozendict")
 def test_a_read_only_container_hides_no_shared_state(tmp_path: Path) -> None:
     check_tasks(tmp_path, "read_only")
