@@ -22,6 +22,7 @@ from functools import partial
 from types import CodeType, FrameType
 from typing import Any
 
+from greenworker.base.signal_errors import is_from_signal_handler
 from greenworker.execution.shared_state.rules import Rules, WatchedRun
 from greenworker.execution.shared_state.sites import ParsedFunction, may_change_state
 from greenworker.execution.shared_state.source import ProjectCode, source_of
@@ -185,8 +186,11 @@ class Watch:
 
     def on_bug(self, exc: Exception, where: str) -> None:
         """Log the first error of the watch itself. Its message is left out, because it could hold a task's data."""
-        is_stack_full = type(exc) is RecursionError  # Then logging would raise the same error.
-        if self._has_warned or is_stack_full:
+        if type(exc) is RecursionError:  # The stack is full, so any call here would raise the same error.
+            return
+        if is_from_signal_handler(exc):
+            raise exc
+        if self._has_warned:
             return
         self._has_warned = True
         logger.warning("Cannot watch %s for shared state (%s). No task is affected", where, type(exc).__name__)

@@ -34,6 +34,7 @@ from greenworker.base.observations import (
     current_report,
 )
 from greenworker.base.retry_after import parse_retry_after
+from greenworker.base.signal_errors import is_from_signal_handler
 from greenworker.base.stopwatch import current_stopwatch
 from greenworker.broker.limits.hosts import ascii_name
 
@@ -108,7 +109,9 @@ def guarded(function: Callable[Parameters, Returned]) -> Callable[Parameters, Re
 
 
 def _is_own_error(error: Exception) -> bool:
-    """Return False for what a soft time limit or the project's alarm handler raises, which belongs to the task."""
+    """Return False for what a soft time limit or the project's signal handler raises, which belongs to the task."""
+    if is_from_signal_handler(error):
+        return False
     if isinstance(error, AttributeError | LookupError | TypeError | ValueError):
         return True
     return type(error).__module__ == "builtins" and type(error) not in (Exception, TimeoutError)
