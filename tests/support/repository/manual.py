@@ -31,6 +31,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import django
+
 from greenworker.errors import EXIT_PUT_BACK
 
 REPOSITORY = Path(__file__).resolve().parents[3]
@@ -177,6 +179,8 @@ class Reader:
         if block.excuse:
             return
         text = block.text
+        if django.VERSION < (6,):
+            text = re.sub(r"^.*# before Django 6: ", "", text, flags=re.MULTILINE)
         for kind, pattern in URLS.items():
             if pattern.search(text):
                 text = pattern.sub(self.url_of(kind), text)
