@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import multiprocessing.util
 import pickle
+import signal
 import threading
 from contextlib import suppress
 from dataclasses import replace
@@ -17,6 +18,8 @@ from typing import Any, NamedTuple, cast
 
 import billiard
 from celery.app.defaults import DEFAULTS
+from celery.app.task import Context
+from celery.signals import task_revoked
 from celery.worker.request import Request as BaseRequest
 from kombu.entity import Queue
 
@@ -32,7 +35,7 @@ from greenworker.errors import WorkerLostError
 from greenworker.execution.isolation.children.channel import Packed
 from greenworker.execution.isolation.children.handoff import Handoff, handoff_failure
 from greenworker.execution.links import Link
-from greenworker.execution.outcome import Failed, Outcome, Rejected, Succeeded
+from greenworker.execution.outcome import Failed, Outcome, Rejected, Revoked, Succeeded
 from greenworker.execution.request import Request
 from greenworker.protocol.display import RemoteValue, bounded_repr
 
@@ -116,6 +119,9 @@ class CeleryHandoff(Handoff):
                 getattr(request.celery, name)(*args)
             elif args[0] or _has_own_request(request):
                 request.celery.on_success(args)
+        if isinstance(request.stopping, Revoked) and not isinstance(outcome, Revoked):  # as after its SIGTERM handler
+            fields = {"terminated": True, "signum": signal.SIGTERM, "expired": False}
+            task_revoked.send(request.task.celery, request=Context(request.celery.request_dict), **fields)
         if trace.requeue is not None and not isinstance(outcome, Rejected):
             return Rejected(str(outcome.error), trace.requeue)
         return outcome if state.returned is None else Succeeded(RemoteValue(*state.returned))

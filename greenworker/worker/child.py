@@ -163,7 +163,6 @@ class ChildWorker:
         self._cpu_wait = 0.0  # at the end of the last job that was not short
         self._cpu_at_start = 0.0  # of the current job
         signal.signal(INTERRUPT_SIGNAL, self._on_signal)
-        self._own_sigterm_handler = signal.getsignal(signal.SIGTERM)
 
         if not (has_native_pool(settings) or is_patched()):  # as in green threads
             native.inherit_context()
@@ -176,6 +175,7 @@ class ChildWorker:
         self._wait_for_full_databases(worker)
         self._handoff.start_child(worker.process_index(index))
         worker_process_init.send(hostname)
+        self._sigterm_handler_at_start = signal.getsignal(signal.SIGTERM)  # prefork replaces such a handler
 
         own_middleware = self._install_hooks(calls)
         self._isolation = worker.isolation
@@ -409,12 +409,15 @@ class ChildWorker:
                 self._interrupter.throw(exc, partial(run.admit, exc))
 
     def _is_left_to_handler(self, run: ChildRun, exc: BaseException, stack: FrameType | None) -> bool:
-        """Call the project's handler for SIGTERM if prefork would. Return whether it lets the task go on."""
+        """Call the task's handler for SIGTERM if prefork would. Return whether it lets the task go on."""
         outcome = exc.args[0] if isinstance(exc, StopTask) else None
         if not (isinstance(outcome, Revoked) and outcome.by_sigterm and run.interruptible):
             return False
         handler = signal.getsignal(signal.SIGTERM)
-        if not callable(handler) or handler is self._own_sigterm_handler:
+        if handler == signal.SIG_IGN:
+            self.send(ReportKind.HANDLING)
+            return True
+        if not callable(handler) or handler is self._sigterm_handler_at_start:
             return False
         self.send(ReportKind.HANDLING)
         try:

@@ -70,6 +70,7 @@ def test_terminate_leaves_a_task_to_its_handler_for_sigterm(scene: Scene, reacti
     _, handled, last = scene.wait_notes(3, running)
     assert (handled["signum"], last["event"]) == (signal.SIGTERM, "cleaned up")
     wait_until(lambda: running.state == state, 20, f"the state {state}", lambda: running.state)
+    assert [each["terminated"] for each in scene.wait_notes(1, f"revoked-{running.id}")] == [True]
 
 
 def test_sigkill_ends_a_task_that_ignores_sigterm(scene: Scene) -> None:

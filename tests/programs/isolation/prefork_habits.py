@@ -34,6 +34,7 @@ app.steps["consumer"].add(type("ConsumerStep", (Flag,), {}))
 
 @signals.worker_process_init.connect
 def process_init(**kwargs):
+    signal.signal(signal.SIGTERM, lambda signum, frame: None)  # prefork never calls this
     index = billiard.current_process().index
     note(event="holds", index=index, pid=os.getpid())
     multiprocessing.util.Finalize(None, release, [index], exitpriority=0)
@@ -76,6 +77,11 @@ def catch_exit(self):
 
 for isolation in "green", "process":
     app.task(name=f"tests.catch_exit_{isolation}", bind=True, isolation=isolation)(catch_exit)
+
+
+@signals.task_revoked.connect
+def on_revoked(request, terminated, **kwargs):
+    note(event="revoked", id=f"revoked-{request.id}", terminated=terminated)
 
 
 @app.task(name="tests.handle_sigterm", bind=True)
