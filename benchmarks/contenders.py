@@ -110,7 +110,7 @@ FAN_OUT_WORKERS = {
 # larger one only opens more connections.
 FAN_OUT_SLOTS = {
     "fan-out": {
-        "requests.post": {"greenworker": 120, REUSING: 600, "celery": 25},
+        "requests.post": {"greenworker": 120, REUSING: 600, "celery": 45},
         "httpx.post": {"greenworker": 120, REUSING: 600},
         "httpx.Client": {"greenworker": 200, REUSING: 600},
         "httpx.Client()": {"greenworker": 200},
@@ -131,7 +131,7 @@ FAN_OUT_SLOTS = {
         "requests.Session": {"greenworker": 400},
     },
     "fan-out-hosts": {
-        "requests.post": {"greenworker": 225, REUSING: 225, "celery": 45},
+        "requests.post": {"greenworker": 225, REUSING: 225, "celery": 80},
         "urllib3.PoolManager": {"greenworker": 1_050, "celery": 600},
         "aiohttp": {"taskiq": 1_350},
     },
