@@ -176,6 +176,7 @@ FEATURES = {
     "max_running": Feature(
         {"max_running": "2 per argument account", "running_scope": "cluster"},
         lambda scene: all(peak_concurrency(scene.runs(account)) <= 2 for account in ACCOUNTS),
+        worker={"concurrency": 8},  # so that the limit holds the tasks back, and not the slots
     ),
     "key_rate": Feature(
         {"rate_limit": "10/s per argument account", "rate_scope": "cluster"},

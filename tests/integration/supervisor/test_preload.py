@@ -94,7 +94,10 @@ def test_processes_share_the_import_and_nothing_else(project: Project, mode: str
         assert project.pids(event) == project.pids("import")
     assert len(set(project.pids("worker_shutting_down"))) == 3
     initialized = project.pids("worker_process_init")
-    assert {each["pid"] for each in described} <= set(initialized)
+    if "-P" in MODES[mode]:
+        assert initialized == []  # as in Celery's pools of that name
+    else:
+        assert {each["pid"] for each in described} <= set(initialized)
     in_each_worker = 2 if mode == "default" else 1  # its two children, or the worker itself
     assert len(initialized) == len(set(initialized)) <= 3 * in_each_worker
     assert not set(initialized) & set(project.pids("import"))

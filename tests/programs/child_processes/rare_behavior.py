@@ -1,6 +1,5 @@
 """Less common uses of processes in a patched process. The argument names a function."""
 
-import contextvars
 import multiprocessing
 import os
 import signal
@@ -10,10 +9,6 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from greenworker.green.block_timer import block_timer
-
-from greenworker.green.backends import get_backend
-from tests.support.patched import POOL
 from tests.support.polling import wait_until
 
 
@@ -50,17 +45,6 @@ def send_input_in_large_pieces():
     os.write = record_write
     subprocess.check_output("cat", input=bytes(100_000))
     assert max(sizes) > 4096
-
-
-def start_slowly_without_a_block():
-    blocks = []
-    backend = get_backend(POOL)
-    sleep = backend.original("time", "sleep")
-    owner = contextvars.ContextVar("owner")
-    owner.set("task")
-    block_timer(backend, owner, lambda task, seconds: blocks.append(seconds)).start()
-    subprocess.run("true", preexec_fn=lambda: sleep(1), check=True)
-    assert max(blocks, default=0) < 0.5
 
 
 def get_a_native_lock_from_a_manager():

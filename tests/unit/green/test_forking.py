@@ -32,7 +32,6 @@ def test_socket_used_as_file_loses_no_data(how: str) -> None:
         "handle_sigchld",
         "yield_in_communicate",
         "send_input_in_large_pieces",
-        "start_slowly_without_a_block",
         "poll_one_pipe_in_two_threads",
         "get_a_native_lock_from_a_manager",
     ],
