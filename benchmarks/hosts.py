@@ -6,6 +6,7 @@ import asyncio
 import re
 import ssl
 import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -36,6 +37,7 @@ class Hosts:
         self.requests = 0  # written by the server's thread, and read by the benchmark's
         self._count = count
         self._kinds = kinds
+        self._cleanups: list[asyncio.Task[None]] = []  # a loop does not keep its tasks alive
         self._files = make_certificates(folder)
         self.bundle = folder / "bundle.pem"
         self.bundle.write_bytes(Path(certifi.where()).read_bytes() + self._files.ca.read_bytes())
@@ -56,8 +58,19 @@ class Hosts:
                 partial(Responder, self, kind), address, 0, backlog=BACKLOG, ssl=context, start_serving=kind != REFUSING
             )
             servers.enter_context(closing(server))
+            self._cleanups.append(loop.create_task(_abort_clients_at_exit(server)))
             self.urls.append(f"https://{address}:{server.sockets[0].getsockname()[1]}/hook")
         return server
+
+
+async def _abort_clients_at_exit(server: asyncio.Server) -> None:
+    """From Python 3.13 on, a connection that outlives its server prints a traceback when it is freed."""
+    try:
+        await asyncio.Event().wait()
+    finally:
+        if sys.version_info >= (3, 13):
+            server.abort_clients()
+            await asyncio.sleep(0)
 
 
 class Responder(asyncio.Protocol):
