@@ -66,8 +66,8 @@ Celery. So each section names the flags with which greenworker ran.
 
 - Figures are medians of at least {least} rounds, in each of which all contenders run in turn.
 - The rounds of a CPU-bound row often differ by a quarter, and sometimes by a factor of three.
-- CPU time and memory (PSS) are those of all the worker's processes. The broker has a separate core, except where a worker
-  has several processes or a Django project.
+- CPU time and memory (PSS) are those of all the worker's processes. The broker has a separate core, except where
+  a worker has several processes or a Django project.
 - Rows that measure memory, or that leave the CPUs mostly idle, were measured several at a time.
 
 {places}
