@@ -53,11 +53,12 @@ def test_the_backlog_goes_to_each_host_in_turn_with_tags_of_its_own(redis_url: s
     assert len({each["properties"]["delivery_tag"] for each in messages}) == 5
 
 
-def test_the_section_comes_first_and_has_a_row_for_each_contender() -> None:
+def test_the_section_follows_the_defaults_and_has_a_row_for_each_contender() -> None:
     cells = {name: measured(name) for name in page.FAN_OUT_TABLES}
     cells["fan-out"].contenders[CELLS["fan-out"].contenders[2]].figures = []
     text = page.files({**record.read(), **cells})[page.PAGE]()
-    section = text.split("\n## ")[1]
+    defaults, section = text.split("\n## ")[1:3]
+    assert defaults.startswith("Without flags\n")
     assert section.startswith("Many calls at once\n") and "OpenSSL 3.0.19" in section
     assert (
         "| `requests.post` | greenworker | 7 | 7 | 7 | 7 |\n"
