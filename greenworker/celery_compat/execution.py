@@ -27,11 +27,14 @@ from celery.app.task import Context
 
 from greenworker.app.context import CURRENT
 from greenworker.broker.delivery import Delivery
+from greenworker.broker.publisher import Replacement
+from greenworker.broker.replacer import Addition, Fate
 from greenworker.broker.results.record import Record
 from greenworker.broker.results.store import BufferedResults
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.fast_path import FastTracer, count_accepted
 from greenworker.celery_compat.handoff import CeleryHandoff
+from greenworker.celery_compat.held_retries import HeldRetries
 from greenworker.celery_compat.requests import CeleryRequest, exception_info
 from greenworker.celery_compat.results.backends import OUTAGE_TIMEOUT
 from greenworker.celery_compat.results.batched import document_writer
@@ -185,6 +188,11 @@ class CelerySettler(Settler):
 
     app: CeleryClient
 
+    def __init__(self, **services: Any) -> None:
+        super().__init__(**services)
+        self._held = HeldRetries(self._replacer, self.timer)
+        self.app.on_successor = self._held.hold
+
     def settle(self, request: Request, outcome: Outcome) -> None:
         request = cast(CeleryRequest, request)
         if not request.trace.reported:
@@ -221,6 +229,9 @@ class CelerySettler(Settler):
         successors = state.successors
         state.successors = ()
         return successors
+
+    def put_link(self, request: Request, entry: Addition | Replacement, done: Callable[[Fate], None]) -> None:
+        self._held.put(cast(CeleryRequest, request), entry, done)
 
     def open_chords(self) -> tuple[Chords, BufferedResults] | None:
         writer = self.app.results_writer

@@ -106,13 +106,19 @@ class CeleryHandoff(Handoff):
         request.celery.on_accepted(pid, monotonic())
         return {key: value for key, value in request.celery.request_dict.items() if key not in IN_MESSAGE}
 
+    def receive_interim(self, request: Request, state: TraceReport) -> None:
+        request = cast(CeleryRequest, request)
+        request.trace.successors = self._successors(request, state)
+        self.app.on_successor(request)
+
     def conclude(self, request: Request, outcome: Outcome, state: TraceReport | None) -> Outcome:
         request = cast(CeleryRequest, request)
         request.on_fast_path = False
         if state is None:
             return outcome
-        trace = request.trace = state.trace
-        trace.successors = tuple(map(self._with_queue, trace.successors, state.queues))
+        trace = state.trace
+        trace.successors = self._successors(request, state)
+        request.trace = trace
         for name, args in state.calls:
             args = tuple(exception_info(*each) if isinstance(each, Failure) else each for each in args)  # noqa: PLW2901
             if name != "on_success":
@@ -125,6 +131,12 @@ class CeleryHandoff(Handoff):
         if trace.requeue is not None and not isinstance(outcome, Rejected):
             return Rejected(str(outcome.error), trace.requeue)
         return outcome if state.returned is None else Succeeded(RemoteValue(*state.returned))
+
+    def _successors(self, request: CeleryRequest, state: TraceReport) -> tuple[Link, ...]:
+        """Return the successors in a report. Those of an earlier report stay, because they may be on their way."""
+        known = request.trace.successors
+        reported = tuple(map(self._with_queue, state.trace.successors, state.queues))
+        return known + reported[len(known) :]
 
     def _with_queue(self, link: Link, queue: tuple[str, Any] | None) -> Link:
         if queue is None:

@@ -7,7 +7,7 @@ worker, that is a ProducerProxy. Celery's client still builds the messages and s
 * A message with the running task's id (a retry or replacement) is published by the settler after the run's state is
   stored, as for a native App. Otherwise the next run could finish first and have its state overwritten, and a time
   limit could lose the retry during an outage. But a retry with ``throw=False`` is published at once, because its task
-  goes on, and the process may die.
+  goes on, and the process may die. For other runs that do not end soon, see ``held_retries``.
 * So is the next step of a late-acked task's chain on the fast path, which then shares a batch with the task's ack.
 * Events go into the worker's event buffer, which never blocks a task.
 * Everything else uses the project's own producer and is retried while the broker is unavailable. So do tasks and events

@@ -38,6 +38,10 @@ from greenworker.protocol.message import Envelope, TaskMessage, as_sent, embed, 
 from greenworker.protocol.waiting import WAITING_SINCE
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
+
+    from greenworker.broker.publisher import Outgoing
+    from greenworker.broker.replacer import Fate
     from greenworker.broker.results.record import Record
     from greenworker.execution.executor import StartLimits
     from greenworker.execution.links import Link
@@ -108,9 +112,19 @@ class CeleryRequest(Request):
     * ``announced``: Celery's strategy has logged the message and sent task_received.
     * ``start_limits``: starts the time limits. Set by the executor until the run reaches the task body.
     * ``on_fast_path``: it runs without Celery's tracer (``fast_path``), from task_prerun until after task_postrun.
+    * ``fates``: the successors that are being published, if the worker holds their only copy (``held_retries``).
     """
 
-    __slots__ = ("__weakref__", "_celery", "_celery_context", "announced", "on_fast_path", "start_limits", "trace")
+    __slots__ = (
+        "__weakref__",
+        "_celery",
+        "_celery_context",
+        "announced",
+        "fates",
+        "on_fast_path",
+        "start_limits",
+        "trace",
+    )
 
     task: CeleryTask
 
@@ -119,6 +133,7 @@ class CeleryRequest(Request):
         self.announced = self.on_fast_path = False
         self.start_limits: StartLimits | None = None
         self.trace = TraceState()
+        self.fates: dict[Outgoing, Future[Fate]] | None = None
         self._celery: Any = None
         self._celery_context: Any = None
 

@@ -33,7 +33,7 @@ from typing import Any, TypeVar
 from greenworker.app.app import App
 from greenworker.app.retries import retry_message
 from greenworker.app.send.unique import release_lock
-from greenworker.base.clock import Clock
+from greenworker.base.clock import Clock, Timer
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import ACK, Delivery, QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
@@ -122,8 +122,9 @@ RULES: Mapping[type[Outcome], tuple[Disposal, Disposal]] = {
 class Settler:
     """Takes finished requests through the steps above, and disposes of messages that do not run here.
 
-    A subclass may override ``settle`` and ``refuse`` to act first, and ``prepare_result`` and ``successors`` to change
-    what is stored and published. It may use ``app`` and ``results``. The order of the steps is fixed.
+    A subclass may override ``settle`` and ``refuse`` to act first, and ``prepare_result``, ``successors`` and
+    ``put_link`` to change what is stored and published. It may use ``app``, ``results`` and ``timer``. The order of the
+    steps is fixed.
     """
 
     def __init__(
@@ -136,10 +137,12 @@ class Settler:
         dead_letters: DeadLetters,
         ledger: Ledger,
         clock: Clock,
+        timer: Timer,
         middleware: MiddlewareStack,
     ) -> None:
         self.app = app
         self.results = results
+        self.timer = timer
         self._replacer = replacer
         self._links = links
         self._dead_letters = dead_letters
@@ -369,7 +372,7 @@ class Settler:
                 entry = Addition(delivery, link.outgoing)
             else:
                 entry = Replacement(delivery, link.outgoing)
-            fate = yield partial(self._replacer.put, entry)
+            fate = yield partial(self.put_link, request, entry)
             if fate is Fate.DROPPED:
                 waited = yield from self._await_redelivery(request, delivery)
                 links = [dataclasses.replace(each, outgoing=each.outgoing.later(waited)) for each in links]
@@ -379,6 +382,10 @@ class Settler:
                 self._links.fail_unsendable(request, link)
                 self._abandon_chain(request.message, link)
             links = links[1:]
+
+    def put_link(self, request: Request, entry: Addition | Replacement, done: Callable[[Fate], None]) -> None:
+        """Start publishing one of the request's links. See ``Replacer.put``."""
+        self._replacer.put(entry, done)
 
     def _abandon_chain(self, message: TaskMessage, unsendable: Link) -> None:
         """If ``unsendable`` is the next step of the chain of ``message``, fail the steps after it, and their chord."""

@@ -355,6 +355,7 @@ class Execution:
             dead_letters=dead_letters,
             ledger=worker.ledger,
             clock=worker.clock,
+            timer=worker.timer,
             middleware=self._middleware,
         )
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 from celery import Celery
+from kombu import Connection, Queue
 
 from tests.conftest import skip_or_fail
 from tests.support.polling import wait_until
@@ -36,6 +38,12 @@ def send(broker: str, task: str, count: int) -> list[str]:
     """Send ``task`` with the arguments 0, 1, ..., and return the ids."""
     with Celery(broker=broker) as sender, sender.producer_pool.acquire() as producer:
         return [sender.send_task(task, (n,), queue=QUEUE, producer=producer).id for n in range(count)]
+
+
+def count_retries(broker: str) -> int:
+    """Return the number of messages in the queue ``retries``, which no worker consumes."""
+    with Connection(broker) as connection:
+        return Queue("retries", channel=connection.default_channel).queue_declare().message_count
 
 
 @pytest.mark.full
@@ -132,3 +140,33 @@ def test_a_retry_does_not_wait_for_the_result_backend(
             looker, key = client(redis.url()), f"celery-task-meta-{task_id}"
             wait_until(lambda: looker.exists(key), what="the result")
             assert json.loads(looker.get(key))["status"] == "SUCCESS"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("ini", [GREEN, {}], ids=["green", "default"])
+def test_a_retry_survives_a_kill_while_the_result_backend_hangs(
+    tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest, ini: Ini
+) -> None:
+    skip_or_fail(request, redis_server.missing())
+    (tmp_path / "finish").touch()
+    with RedisServer(tmp_path / "redis") as redis, worker(tmp_path, rabbitmq_url, redis.url(), ini) as shop:
+        redis.send(signal.SIGSTOP)
+        send(rabbitmq_url, "shop.linger_after_retry", 1)
+        wait_until(lambda: count_retries(rabbitmq_url), what="the retry")
+        assert "Results cannot be stored" not in shop.output  # the call has not timed out yet
+        shop.kill()
+        redis.send(signal.SIGCONT)
+    assert count_retries(rabbitmq_url) == 1
+
+
+@places
+def test_a_retry_is_sent_once_and_does_not_wait_for_a_run_that_goes_on(
+    tmp_path: Path, rabbitmq_url: str, redis_url: str, ini: Ini
+) -> None:
+    with worker(tmp_path, rabbitmq_url, redis_url, ini) as shop:
+        [task_id] = send(rabbitmq_url, "shop.linger_after_retry", 1)
+        wait_until(lambda: count_retries(rabbitmq_url), what="the retry")
+        (tmp_path / "finish").touch()
+        assert shop.stop() == 0
+    assert json.loads(client(redis_url).get(f"celery-task-meta-{task_id}"))["status"] == "RETRY"
+    assert count_retries(rabbitmq_url) == 1

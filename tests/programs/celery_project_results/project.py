@@ -1,4 +1,5 @@
 import os
+import time
 
 from celery import Celery
 
@@ -27,3 +28,14 @@ def note_retries(self, number):
     note.run(self.request.retries)
     if not self.request.retries:
         raise self.retry(countdown=0)
+
+
+@app.task(bind=True, acks_late=False)
+def linger_after_retry(self, number):
+    note.run(self.request.retries)
+    if not self.request.retries:
+        try:
+            raise self.retry(countdown=0, queue="retries")
+        finally:
+            while not os.path.exists("finish"):
+                time.sleep(0.05)

@@ -82,6 +82,7 @@ class SettlerBench:
             ),
             ledger=self.ledger,
             clock=clock,
+            timer=None,  # type: ignore[arg-type]
             middleware=self.middleware,
         )
 

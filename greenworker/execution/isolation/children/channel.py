@@ -76,7 +76,7 @@ class ReportKind(enum.IntEnum):
     OBSTACLE = 7  # with the job's number and a reason against green threads: the task has forked, for example
     PAUSED = 8  # the time limits stop while the run is examined
     RESUMED = 9  # with the seconds that the body has had so far
-    INTERIM = 10  # with the state for Handoff.conclude, in case the child dies before it is DONE
+    INTERIM = 10  # with a state for Handoff.receive_interim, which cannot wait until the child is DONE
     HANDLING = 11  # the project's handler for SIGTERM has taken a termination, so the task may go on
 
 

@@ -40,8 +40,11 @@ class Handoff:
     def export(self, request: Request, pid: int) -> Any:
         """Prepare a request for running in process ``pid``. Return the state that ``restore`` gets there."""
 
+    def receive_interim(self, request: Request, state: Any) -> None:
+        """Take what the child has passed to ``send_interim`` while the task is still running."""
+
     def conclude(self, request: Request, outcome: Outcome, state: Any) -> Outcome:
-        """Return the request's final outcome. ``state`` comes from ``report``, or else ``send_interim``, or is None."""
+        """Return the request's final outcome. ``state`` comes from ``report``, or is None if the child has died."""
         return outcome
 
     def crashed(self, request: Request, reason: str) -> Outcome:

@@ -89,7 +89,6 @@ class ChildProcess:
         self._number = 0  # of the current or next job
         self._stopped = False  # its task was told to stop
         self._is_interrupted = False  # its task was told to stop, or has had its soft time limit
-        self._interim: Any = None  # see ReportKind.INTERIM
         self._exit_code: int | None = None
         self._entries: list[TimerEntry] = []
         self._kill_entry: TimerEntry | None = None  # the one that kills it after its task was told to stop
@@ -135,12 +134,12 @@ class ChildProcess:
             self.crashed = request.stopping is None
             if self.crashed:
                 logger.error("Task %s crashed its child process %d. %s", request, self.pid, reason)
-            outcome, state = request.stopping or handoff.crashed(request, reason), self._interim
+            outcome = request.stopping or handoff.crashed(request, reason)
         except Exception as exc:  # pickle runs the project's code
             self._kill()
             outcome = handoff_failure(request, exc)
         finally:
-            self.has_job, self.stack, self._interim = False, (), None
+            self.has_job, self.stack = False, ()
             self.thread_stacks = ()
             self._cancel_timers()
             self._is_interrupted = False
@@ -186,6 +185,8 @@ class ChildProcess:
                     self._start_limits(request, value)
             elif kind == ReportKind.HANDLING:
                 self._leave_to_handler(request)
+            elif kind == ReportKind.INTERIM:
+                self._services.handoff.receive_interim(request, value)
             else:
                 self._on_report(kind, value)
 
@@ -206,8 +207,6 @@ class ChildProcess:
     def _on_report(self, kind: ReportKind, value: Any) -> None:
         if kind == ReportKind.EVENT:
             self._services.send_event(*value)
-        elif kind == ReportKind.INTERIM:
-            self._interim = value
         elif value[0] != self._number:  # from a thread that has outlived its task
             return
         elif kind == ReportKind.STACK:
