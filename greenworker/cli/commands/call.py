@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Any, cast
 
 from greenworker.app.app import App
+from greenworker.app.masking import MaskedCall
 from greenworker.app.options import SendOptions
 from greenworker.app.result import AsyncResult
 from greenworker.base import units
@@ -29,6 +30,7 @@ from greenworker.errors import (
     ResultTimeoutError,
     UsageError,
 )
+from greenworker.protocol.message import TaskMessage
 from greenworker.settings.command_line import BROKER_SETTINGS, WORDS, add_arguments, settings_from
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask
@@ -127,12 +129,14 @@ def run(namespace: argparse.Namespace) -> int:
     with app:
         if namespace.wait:
             _check_results(app, name)
+        arguments = namespace.args or [json_or_text(text) for text in texts]
         with _long_wait_notice(app.settings):
-            result = _send(app, name, namespace.args or [json_or_text(text) for text in texts], namespace)
+            result = _send(app, name, arguments, namespace)
         if not namespace.wait:
             print(result.id)
             return EXIT_OK
-        return _print_result(result, name, namespace.timeout, app.settings)
+        message = TaskMessage(id=result.id, task=name, args=arguments, kwargs=namespace.kwargs)
+        return _print_result(app, result, message, namespace.timeout)
 
 
 def _app(namespace: argparse.Namespace, settings: Settings, task: str) -> App:
@@ -216,7 +220,8 @@ def _wait(result: AsyncResult, timeout: float) -> Any:
     return result.get(timeout=max(0.0, deadline - time.monotonic()), propagate=False)
 
 
-def _print_result(result: AsyncResult, name: str, timeout: float, settings: Settings) -> int:
+def _print_result(app: App, result: AsyncResult, message: TaskMessage, timeout: float) -> int:
+    settings = app.settings
     try:
         value = _wait(result, timeout)
     except ResultTimeoutError:
@@ -230,9 +235,13 @@ def _print_result(result: AsyncResult, name: str, timeout: float, settings: Sett
     if result.successful():
         print(_format_result(value))
         return EXIT_OK
-    print(one_line(f"greenworker call: {name} [{result.id}] {result.state}: {_format_failure(value)}"), file=sys.stderr)
+    # Without the task's function, all positional arguments would be masked, although the user has just typed them.
+    is_known = app.tasks.find(message.task) is not None
+    call = MaskedCall(app, message, None if is_known else ())
+    failure = call.error(_format_failure(value))
+    print(one_line(f"greenworker call: {message.task} [{result.id}] {result.state}: {failure}"), file=sys.stderr)
     if result.traceback and result.traceback != str(value):  # they are equal for an unregistered task
-        print(escape_control_chars(result.traceback.rstrip()), file=sys.stderr)
+        print(escape_control_chars(call.error(result.traceback.rstrip())), file=sys.stderr)
     return EXIT_TASK_FAILED
 
 

@@ -90,6 +90,12 @@ def test_call_reports_failure(worker: Worker) -> None:
     assert "FAILURE: ValueError: no stock" in done.stderr and "raise ValueError(text)" in done.stderr
 
 
+def test_call_masks_a_secret_that_the_error_repeats(worker: Worker) -> None:
+    done = run(worker.folder, "call", "-A", "shop:app", "shop.log_in", "customer", "s3cret-word", "--wait")
+    assert "FAILURE: PermissionError: customer cannot log in with ***" in done.stderr
+    assert "s3cret" not in done.stderr
+
+
 def test_call_times_out_without_result(worker: Worker) -> None:
     done = run(worker.folder, "call", "shop.add", "1", "1", "--queue", "nobody", "--wait", "--timeout", "100ms")
     assert done.returncode == 69 and "there is no result after 100ms" in done.stderr

@@ -13,6 +13,11 @@ def fail(text):
     raise ValueError(text)
 
 
+@app.task(name="shop.log_in")
+def log_in(user, password):
+    raise PermissionError(f"{user} cannot log in with {password}")
+
+
 @app.task(name="shop.flaky", bind=True, default_retry_delay=0, max_retries=2)
 def flaky(self: Task, failures):
     if self.request.retries < failures:
