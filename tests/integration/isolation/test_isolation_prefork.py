@@ -73,6 +73,15 @@ def test_terminate_leaves_a_task_to_its_handler_for_sigterm(scene: Scene, reacti
     assert [each["terminated"] for each in scene.wait_notes(1, f"revoked-{running.id}")] == [True]
 
 
+@pytest.mark.full
+def test_terminate_does_not_end_a_task_that_has_set_sig_ign(scene: Scene, tmp_path: Path) -> None:
+    running = scene.call("ignore_sigterm", str(tmp_path / "gate"))
+    scene.wait_notes(1, running)
+    assert scene.client.control.revoke(running.id, terminate=True, reply=True, limit=1, timeout=20)
+    (tmp_path / "gate").touch()
+    assert running.get(timeout=20) == "finished"
+
+
 def test_sigkill_ends_a_task_that_ignores_sigterm(scene: Scene) -> None:
     running = scene.call("handle_sigterm", "ignore")
     scene.wait_notes(1, running)

@@ -84,6 +84,15 @@ def on_revoked(request, terminated, **kwargs):
     note(event="revoked", id=f"revoked-{request.id}", terminated=terminated)
 
 
+@app.task(name="tests.ignore_sigterm", bind=True)
+def ignore_sigterm(self, gate):
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    begin(self)
+    wait_for_file(gate)
+    time.sleep(1.5)  # longer than a terminated task gets without a handler
+    return "finished"
+
+
 @app.task(name="tests.handle_sigterm", bind=True)
 def handle_sigterm(self, reaction):
     def handle(signum, frame):

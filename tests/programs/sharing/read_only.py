@@ -9,6 +9,13 @@ from celery import Celery
 app = Celery("read_only")
 FROZEN = builtins.frozendict(headers={})
 PROXY = MappingProxyType({"headers": {}})
+
+
+class Client:
+    tenant = None
+
+
+CLIENTS = frozenset({Client()})
 RATES = builtins.frozendict({"EUR": 1.0})
 
 
@@ -26,6 +33,15 @@ def in_a_proxy(name):
     PROXY["headers"].update({"tenant": name})
     time.sleep(0.002)
     return PROXY["headers"]["tenant"]
+
+
+@app.task
+def in_a_frozenset(name):
+    "read_only.CLIENTS[...].tenant"
+    [client] = CLIENTS
+    vars(client).update(tenant=name)
+    time.sleep(0.002)
+    return client.tenant
 
 
 @app.task

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import builtins
 import json
+import sys
 from urllib.parse import urlencode
 
 import pytest
@@ -43,6 +45,14 @@ def test_quotes_and_backslashes_reveal_nothing(describe, user, before, after):
     secret = f"{before}s3cret{after}"
     text = f"{describe((user, secret))} {describe({'user': user, 'token': secret, 'password': secret})}"
     assert "s3cret" not in mask_secrets(text, ["user", "password"])
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="older versions have no frozendict")
+def test_a_secret_in_a_frozendict_is_masked():
+    message = TaskMessage(id="1", task="shop.log_in", kwargs={"login": builtins.frozendict(password="s3cret-word")})
+    call = MaskedCall(App("shop", set_as_current=False), message)
+    assert call.texts(100)[1] == "{'login': {'password': '***'}}"
+    assert call.error("s3cret-word is wrong") == "*** is wrong"
 
 
 def test_masking_can_be_turned_off():

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import builtins
 import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import Context
+from contextvars import Context, ContextVar
 from types import ModuleType
 
 import pytest
@@ -63,3 +64,18 @@ def test_survey_does_not_read_the_modules_that_it_leaves_out(add_module: AddModu
         add_module(name).__class__ = Watched
     StartContext().survey_modules(())
     assert read == ["some_library"]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="older versions have no frozendict")
+def test_each_task_gets_its_own_copy_of_what_a_frozendict_holds() -> None:
+    variable = ContextVar("options")
+    context, at_startup = StartContext(), Context()
+    at_startup.run(variable.set, builtins.frozendict(tags=["shop"]))
+    at_startup.run(context.capture)
+
+    def add_tag(tag: str) -> list[str]:
+        context.before_run(make_request())
+        variable.get()["tags"].append(tag)
+        return variable.get()["tags"]
+
+    assert [Context().run(add_tag, tag) for tag in "ab"] == [["shop", "a"], ["shop", "b"]]
