@@ -295,10 +295,10 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
             _report_timeout(celery, limit)
             if request.trace.requeue is not None:
                 return Rejected(f"its time limit of {limit:g} s was exceeded", request.trace.requeue)
-        case Revoked(reason):
+        case Revoked(reason, named):
             terminated = reason == "terminated"
             expired = reason == "expired"
-            signum = signal.SIGTERM if terminated else None
+            signum = (named or signal.SIGTERM) if terminated else None
             celery._announce_revoked(reason, terminated, signum, expired)
             if terminated or abandoned_by(request.message, outcome):
                 _revoke_workflow(request, reason, call_errbacks=terminated)

@@ -126,7 +126,7 @@ class CeleryHandoff(Handoff):
             elif args[0] or _has_own_request(request):
                 request.celery.on_success(args)
         if isinstance(request.stopping, Revoked) and not isinstance(outcome, Revoked):  # as after its SIGTERM handler
-            fields = {"terminated": True, "signum": signal.SIGTERM, "expired": False}
+            fields = {"terminated": True, "signum": request.stopping.signum or signal.SIGTERM, "expired": False}
             task_revoked.send(request.task.celery, request=Context(request.celery.request_dict), **fields)
         if trace.requeue is not None and not isinstance(outcome, Rejected):
             return Rejected(str(outcome.error), trace.requeue)

@@ -7,6 +7,7 @@ settlement.py says what happens to the message.
 from __future__ import annotations
 
 from dataclasses import field
+from signal import SIGTERM
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from greenworker.base.records import record
@@ -136,13 +137,18 @@ class Ignored(Outcome):
 class Revoked(Outcome):
     """The task was skipped or terminated. ``reason`` is "expired", "revoked", "terminated" or "superseded by ID".
 
-    ``by_sigterm``: in a child, the project's handler for SIGTERM decides what happens, if there is one.
+    ``signum`` is the signal that the command ``terminate`` has named.
     """
 
     reason: str
-    by_sigterm: bool = False
+    signum: int | None = None
 
     state = result_state = REVOKED
+
+    @property
+    def by_sigterm(self) -> bool:
+        """Whether the project's handler for SIGTERM decides what happens, if the task's child has one."""
+        return self.signum == SIGTERM
 
     @property
     def error(self) -> BaseException:

@@ -50,16 +50,17 @@ class RunningTasks:
         stamps: Collection[str] = (),
         error: type[Exception] | None = None,
         *,
-        by_sigterm: bool = False,
+        signum: int | None = None,
     ) -> int:
         """Terminate the running tasks with one of these ids or stamps as REVOKED, and return their number.
 
-        With ``error``, raise that in them instead. They may catch it, and their own outcome counts.
+        With ``error``, raise that instead in those whose pool has soft time limits. They may catch it, and their own
+        outcome counts.
 
         Raise CannotTerminateError if there are any and the pool cannot interrupt them. To keep other tasks from
         starting, use ``Dispatcher.revoke``.
         """
-        return self._terminate(self.find(ids, stamps), Revoked("terminated", by_sigterm), error)
+        return self._terminate(self.find(ids, stamps), Revoked("terminated", signum), error)
 
     def terminate_all(self, pattern: str, *, requeue: bool) -> int:
         """Like ``terminate``, for the tasks whose names match. With ``requeue``, they run again from the start."""
@@ -73,9 +74,16 @@ class RunningTasks:
                 f"cannot terminate {len(green)} running task(s), including {green[0]}: this worker's pool cannot "
                 "interrupt a task; [worker] pool = gevent can, and so can isolation = process"
             )
-        if error is not None:
-            return sum((request.child or request.run).throw(error()) for request in running if request.run is not None)
-        return sum(interrupt(request, request.run, outcome) for request in running if request.run is not None)
+        count = 0
+        for request in running:
+            run = request.run
+            if run is None:
+                continue
+            if error is None or "soft_time_limit" in request.task.ignored_limits:
+                count += interrupt(request, run, outcome)
+            else:
+                count += (request.child or run).throw(error())
+        return count
 
     def settle_overdue(self, request: Request, run: Run, outcome: TimedOut) -> None:
         """Settle a request whose body is still running after its hard limit, and free its slot."""

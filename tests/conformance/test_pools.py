@@ -125,6 +125,22 @@ def test_sigquit_lets_the_tasks_of_some_pools_finish(run: Run, command: str, poo
 
 
 @FULL
+@pytest.mark.parametrize("command", ["celery", "greenworker"])
+@pytest.mark.parametrize(("pool", "signum"), [("prefork", signal.SIGKILL), ("gevent", signal.SIGUSR1)])
+def test_terminate_ends_a_task_and_reports_its_signal(
+    run: Run, command: str, pool: str, signum: signal.Signals
+) -> None:
+    with run.worker(command, "-P", pool, "-c", "1", "--without-mingle"):
+        result = run.scene.celery.send_task("pools.persist")
+        run.wait_for("persisting")
+        wait_until(lambda: any(run.scene.celery.control.inspect(limit=1, timeout=30).active().values()), 30.0)
+        result.revoke(terminate=True, signal=signum.name)
+        run.wait_for("revoked")
+        assert result.state == "REVOKED"
+    assert {line["signum"] for line in run.scene.journal.lines() if "signum" in line} == {signum}
+
+
+@FULL
 def test_the_revokes_in_celerys_statedb_are_adopted(run: Run) -> None:
     flags = "-P", "threads", "--statedb", "%n.state", "-l", "FATAL", "--without-mingle"
     with run.worker("celery", *flags):

@@ -397,7 +397,7 @@ class Dispatcher:
     def terminate(self, ids: Collection[str], stamps: Collection[str] = (), *, signal: Signals | None = None) -> int:
         """See RunningTasks.terminate. As in prefork, SIGUSR1 raises SoftTimeLimitExceeded in the tasks instead."""
         error = self._soft_limit_error if signal is Signals.SIGUSR1 else None
-        return self._running.terminate(ids, stamps, error, by_sigterm=signal is Signals.SIGTERM)
+        return self._running.terminate(ids, stamps, error, signum=signal)
 
     def terminate_all(self, pattern: str, *, requeue: bool) -> int:
         """See RunningTasks.terminate_all."""

@@ -130,6 +130,20 @@ def export():
     return "exported"
 
 
+@app.task(name="pools.persist")
+def persist():
+    note(event="persisting")
+    try:
+        wait_for("exported")
+    except Exception:
+        return "caught"
+
+
+@signals.task_revoked.connect
+def note_revoked(signum, **kwargs):
+    note(event="revoked", signum=signum)
+
+
 @app.task(name="pools.query")
 def query(seconds):
     """Wait as a driver in C does, without yielding."""
