@@ -303,8 +303,10 @@ class PooledConnection(LimitedConnection):
     def _run_django_connect(self, lease: Lease) -> None:
         """Run Django's ``connect``. It calls our ``get_new_connection``, sets the session up, and calls receivers."""
         self._lease = lease
-        # Each connection from the project's own pool may have served another task.
-        self._trail.change_session(is_used=lease.session is not None or bool(getattr(self, "pool", None)))
+        # Each connection from the project's own pool may have served another task. Reading ``pool`` creates Django's,
+        # which must wait until ``connect`` has checked the option.
+        has_own_pool = self.settings_dict["OPTIONS"].get("pool") or getattr(self, "pool", None)
+        self._trail.change_session(is_used=lease.session is not None or bool(has_own_pool))
         if self.always_touched_by:
             self._touch(self.always_touched_by)
         elif not self.trusts_sql:
