@@ -228,7 +228,8 @@ def _patch_gevent() -> list[PatchFinding]:
     import threading
     import warnings
 
-    native_event = threading.Event
+    module: Any = threading
+    native_event, native_dummy = threading.Event, module._DummyThread
     with warnings.catch_warnings(record=True) as caught, _standard_queues():
         warnings.simplefilter("always")
         from gevent import monkey
@@ -240,6 +241,10 @@ def _patch_gevent() -> list[PatchFinding]:
     from greenworker.green.socket_waits import wait_with_bare_timers
     from greenworker.green.tls import patch_tls
 
+    # A profiler leaves these stand-ins for foreign threads. From Python 3.13 on, gevent's hook for forks fails on them.
+    for thread in threading.enumerate():
+        if type(thread) is native_dummy:
+            module._active.pop(thread.ident, None)
     patch_tls()
     _refuse_concurrent_polls()
     patch_gevent_select(monkey.get_original)

@@ -95,8 +95,8 @@ ROWS = (
         private_names={
             "queue": "_PySimpleQueue",
             "threading": (
-                "_active _active_limbo_lock _after_fork _dangling _MainThread _DeleteDummyThreadOnDel>=3.13 "
-                "_make_thread_handle>=3.13 _ThreadHandle>=3.13"
+                "_active _active_limbo_lock _after_fork _dangling _DummyThread _MainThread "
+                "_DeleteDummyThreadOnDel>=3.13 _make_thread_handle>=3.13 _ThreadHandle>=3.13"
             ),
             "threading:Thread()": "_started _os_thread_handle>=3.14",
             "threading:_ThreadHandle": "_set_done>=3.13",

@@ -49,6 +49,11 @@ def test_thread_started_before_patching_is_reported(pool: str) -> None:
 
 
 @pytest.mark.full
+def test_a_foreign_thread_from_before_patching_does_not_break_gevents_fork_hook() -> None:
+    assert run_python(load_program("green_patching/early_foreign_thread")) == "0 errors\n"
+
+
+@pytest.mark.full
 def test_truststore_that_was_injected_earlier_is_no_finding() -> None:
     source = "import truststore; truststore.inject_into_ssl(); from greenworker.green.patching import patch"
     assert run_python(f"{source}; print(patch('gevent'))") == "()\n"
