@@ -110,7 +110,8 @@ def test_the_wait_includes_the_time_on_sqs(tmp_path, launcher):
     after = time.time()
     with project.worker(task={"history": "1h"}):
         project.wait_for("celery")
-    first, _ = json.loads(project.command("history --json").stdout)["runs"]
+    runs = json.loads(project.command("history --json").stdout)["runs"]
+    (first,) = (run for run in runs if run["attempt"] == 1)  # its retry is sent at once, and may end before it
     assert first["wait_error"] == 1
     sent_at = first["at"] - first["runtime"] - first["waited"]
     assert before < sent_at < after + 1 + (first["at"] - after) / 2
