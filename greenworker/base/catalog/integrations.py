@@ -5,7 +5,7 @@ from greenworker.base.catalog.rows import Kind, Row, Versions
 ASGIREF = Versions("asgiref", "3.6", "3.14")
 DJANGO = Versions("django", "4.1", "6.1")
 HTTPX = Versions("httpx", "0.23", "0.29")
-HTTPX2 = Versions("httpx2", "2.0", "2.18")
+HTTPX2 = Versions("httpx2", "2.0", "2.19")
 REDIS = Versions("redis", "4.3", "8.2")
 
 # Reasons that several rows have
@@ -83,7 +83,7 @@ ROWS = (
         reason="anyio has 40 threads for each event loop, however many tasks share it, and eventlet imports it early.",
         loss="Tasks that share an event loop run only 40 such calls at once: raise the limiter's total_tokens",
         code="integrations/anyio.py",
-        tested=Versions("anyio", "4.0", "4.16"),
+        tested=Versions("anyio", "4.0", "4.17"),
         patches={"anyio._backends._asyncio:AsyncIOBackend": "current_default_thread_limiter"},
         private_names={
             "anyio._backends._asyncio": "CapacityLimiter",
@@ -751,7 +751,7 @@ ROWS = (
         upstream=("https://github.com/DataDog/dd-trace-py/issues/12723",),
         loss="Importing ddtrace.auto undoes monkey-patching: use ddtrace-run",
         code="integrations/apm.py",
-        tested=Versions("ddtrace", "4.16", "4.16"),
+        tested=Versions("ddtrace", "4.16", "4.18"),
         in_children=True,
     ),
     Row(
@@ -762,7 +762,7 @@ ROWS = (
         reason=STARTS_EARLY,
         loss="The agent may block all tasks, and misses the first ones of each process",
         code="integrations/apm.py",
-        tested=Versions("newrelic", "14.1", "14.1"),
+        tested=Versions("newrelic", "14.1", "14.5"),
         in_children=True,
     ),
     Row(
@@ -774,7 +774,7 @@ ROWS = (
         upstream=("https://github.com/open-telemetry/opentelemetry-python-contrib/pull/3699",),
         loss="The agent may block all tasks: set it up in the project's code instead",
         code="integrations/apm.py",
-        tested=Versions("opentelemetry-instrumentation", "0.66b3", "0.66b3"),
+        tested=Versions("opentelemetry-instrumentation", "0.66b3", "0.67b2"),
         in_children=True,
     ),
 )

@@ -19,19 +19,20 @@ app = Celery("proj", broker=os.environ["BROKER"], backend=os.environ["BROKER"])
 
 
 def start_threads():
-    """Return the value that a thread, a timer and an executor each find in OpenTelemetry's context."""
+    """Return which of a thread, a timer and an executor find their starter's value in OpenTelemetry's context."""
     seen = queue.Queue()
 
-    def look():
-        seen.put(context.get_value("order"))
+    def look(kind):
+        seen.put((kind, context.get_value("order")))
 
     token = context.attach(context.set_value("order", 7))
-    threading.Thread(target=look).start()
-    threading.Timer(0, look).start()
+    threading.Thread(target=look, args=["thread"]).start()
+    threading.Timer(0, look, ["timer"]).start()
     with ThreadPoolExecutor() as executor:
-        executor.submit(look)
+        executor.submit(look, "executor")
     context.detach(token)
-    return [seen.get(timeout=20) for _ in range(3)]
+    values = dict(seen.get(timeout=20) for _ in range(3))
+    return [kind for kind, value in values.items() if value == 7]
 
 
 app.task(name="default")(start_threads)
