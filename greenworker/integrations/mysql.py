@@ -17,6 +17,20 @@ from greenworker.integrations.drivers.threads import DriverThreads, Session, in_
 
 
 class MySQLSession(Session):
+    """From version 2.3 on, the driver answers nothing during a query, so this notes beforehand how to stop it."""
+
+    thread_id = 0
+    _fileno = -1
+
+    def _call_blocking(self, connection: Any, function: Callable[[], Any]) -> Any:
+        if connection.open:  # each time, because ``ping`` may have reconnected
+            self.thread_id = connection.thread_id()
+            self._fileno = connection.fileno()
+        return super()._call_blocking(connection, function)
+
+    def fileno(self, connection: Any) -> int:
+        return self._fileno
+
     def in_transaction(self, connection: Any) -> bool:
         """The driver does not say, so this misses a BEGIN in autocommit mode."""
         has_queried = getattr(connection, "greenworker_has_queried", False)
@@ -51,7 +65,8 @@ def install(threads: DriverThreads) -> None:
         setattr(Connection, name, _noting(getattr(Connection, name), is_open))
     for name in "query", "store_result", "commit", "rollback", "ping", "autocommit", "select_db":
         setattr(Connection, name, in_session(getattr(Connection, name)))
-    Connection.close = in_session(Connection.close, blocks=False)
+    for name in "close", "affected_rows", "escape_string", "insert_id", "literal":
+        setattr(Connection, name, in_session(getattr(Connection, name), blocks=False))
     # All of ``execute`` is one call, so that no other task gets between a query and its result on a shared connection.
     connection_of = attrgetter("connection")
     for name in "execute", "callproc", "nextset":
@@ -63,4 +78,4 @@ def install(threads: DriverThreads) -> None:
 
 def _cancel(connect: Callable[[], Any], connection: Any) -> None:
     with connect() as other:
-        other.query(f"KILL QUERY {connection.thread_id():d}")
+        other.query(f"KILL QUERY {connection.greenworker_session.thread_id:d}")

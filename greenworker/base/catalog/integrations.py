@@ -222,10 +222,11 @@ ROWS = (
         upstream=("https://github.com/PyMySQL/mysqlclient/pull/285",),
         loss=BLOCKS,
         code="integrations/mysql.py",
-        tested=Versions("mysqlclient", "2.1", "2.2"),
+        tested=Versions("mysqlclient", "2.1", "2.3"),
         patches={
             "MySQLdb.connections:Connection": (
-                "__init__ autocommit close commit ping query rollback select_db store_result"
+                "__init__ affected_rows autocommit close commit escape_string insert_id literal ping query rollback "
+                "select_db store_result"
             ),
             "MySQLdb.cursors:BaseCursor": "callproc close execute nextset",
             "MySQLdb.cursors:CursorUseResultMixIn": "fetchall fetchmany",

@@ -193,6 +193,11 @@ class Session:
     def in_transaction(self, connection: Any) -> bool:
         raise NotImplementedError
 
+    def fileno(self, connection: Any) -> int:
+        """Return the descriptor of the connection's socket. A query may be running."""
+        descriptor: int = connection.fileno()
+        return descriptor
+
     def call(self, connection: Any, function: Callable[[], Any], *, blocks: bool = True) -> Any:
         """Return ``function()``. Unless it ``blocks``, it needs no thread, and only waits for the call before it."""
         if not self.threads.can_wait():
@@ -234,7 +239,7 @@ class Session:
         finally:
             if not stopped:
                 with suppress(Exception):  # the driver has just closed it
-                    duplicate = _socket.socket(fileno=os.dup(connection.fileno()))
+                    duplicate = _socket.socket(fileno=os.dup(self.fileno(connection)))
                     duplicate.shutdown(_socket.SHUT_RDWR)
                     duplicate.close()
                 call.join(CANCEL_TIMEOUT)

@@ -99,6 +99,9 @@ def test_channels_redis_closes_only_the_connections_of_its_caller(redis_url: str
     run_patched("gevent", load_program("libraries/with_channels_redis"), redis_url, env=env, timeout=30.0)
 
 
+MYSQL = ROOT / ".cache" / "mysql"  # the server and its client library, from conda-forge
+
+
 def conda_install(prefix: Path, *packages: str) -> None:
     if not (prefix / "conda-meta").exists():
         create = ["micromamba", "create", "-y", "-q", "-p", str(prefix), "--override-channels", "-c", "conda-forge"]
@@ -107,18 +110,21 @@ def conda_install(prefix: Path, *packages: str) -> None:
 
 @pytest.fixture(scope="module")
 def mysql(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Path]]:
-    """The folder with mysqlclient, and a server's socket. Both are from conda-forge: the driver has no wheels."""
+    """The folder with mysqlclient, and a server's socket. The driver has no wheels, so it is built here."""
     if shutil.which("micromamba") is None:
         pytest.skip("needs micromamba")
-    version = f"{sys.version_info.major}.{sys.version_info.minor}"
-    prefix, folder = ROOT / ".cache" / f"mysql-{version}", tmp_path_factory.mktemp("mysql")
-    conda_install(prefix, f"python={version}", "mysqlclient", "mysql-server")
-    command = [str(prefix / "bin/mysqld"), "--no-defaults", f"--user={getpass.getuser()}", f"--datadir={folder}/data"]
+    folder = tmp_path_factory.mktemp("mysql")
+    conda_install(MYSQL, "mysql-devel", "mysql-server")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("MYSQLCLIENT_CFLAGS", f"-I{MYSQL}/include/mysql")
+        patch.setenv("MYSQLCLIENT_LDFLAGS", f"-L{MYSQL}/lib -Wl,-rpath,{MYSQL}/lib -lmysqlclient")
+        packages = install("mysqlclient", ["--no-cache-dir", "mysqlclient"], timeout=300.0)
+    command = [str(MYSQL / "bin/mysqld"), "--no-defaults", f"--user={getpass.getuser()}", f"--datadir={folder}/data"]
     subprocess.run([*command, "--initialize-insecure"], check=True, timeout=120)
     with subprocess.Popen([*command, "--skip-networking", "--mysqlx=0", f"--socket={folder}/socket"]) as process:
         try:
             wait_until((folder / "socket").exists, 60, "MySQL's socket")
-            yield prefix / f"lib/python{version}/site-packages", folder / "socket"
+            yield packages, folder / "socket"
         finally:
             process.kill()
 
@@ -127,7 +133,7 @@ def mysql(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Path
 @green_pools
 @pytest.mark.parametrize("program", ["with_mysqlclient", "with_django_mysql"])
 def test_mysqlclient(mysql: tuple[Path, Path], pool: str, program: str) -> None:
-    env = {"LD_PRELOAD": str(mysql[0].parents[1] / "libstdc++.so.6")}  # greenlet would load the system's older one
+    env = {"LD_PRELOAD": str(MYSQL / "lib/libstdc++.so.6")}  # greenlet would load the system's older one
     env["PYTHONPATH"] = str(install("django-mysql", ["--no-deps", "django-mysql"]))
     run_patched(pool, load_program(f"libraries/{program}"), *map(str, mysql), env=env)
 

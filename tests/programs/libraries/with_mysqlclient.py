@@ -38,6 +38,8 @@ def add(_):
 concurrently(add, 20)
 shared = connect()
 assert concurrently(lambda number: query(f"SELECT {number}, SLEEP(0.001)", shared), 20) == list(range(20))
+assert concurrently(lambda _: query("SELECT SLEEP(0.001)", shared) or shared.literal("a"), 20) == [b"'a'"] * 20
+assert concurrently(lambda _: query("SELECT SLEEP(0.001)", shared) or shared.insert_id(), 20) == [0] * 20
 raises(MySQLdb.ProgrammingError, lambda: query("NONSENSE", shared))
 
 interrupt(lambda: query("SELECT SLEEP(600)", shared), when=lambda: running("SELECT SLEEP"))
