@@ -30,12 +30,16 @@ class ThreadFollower:
     def __init__(self) -> None:
         self.functions: dict[int, SimpleNamespace] = {}  # stand-ins for frames, by the id of their code
         self.calls_left = MAX_CALLS
+        # Python 3.11 may run a finalizer just before it calls a trace function, and crashes if that function is removed
+        # and freed meanwhile. So these bound methods must outlive their use.
+        self.first_tracer = self.on_new_thread
+        self._tracer = self.on_call
 
     def on_new_thread(self, frame: FrameType, event: str, argument: Any) -> None:
         """Handle the first trace event of any new thread, and go on tracing it only if our run has started it."""
         is_started_by_our_run = FOLLOWER.get() is self  # In a child process, a thread inherits context variables.
         if is_started_by_our_run:
-            sys.settrace(self.on_call)
+            sys.settrace(self._tracer)
             self.on_call(frame, event, argument)
         else:
             sys.settrace(None)
@@ -53,7 +57,7 @@ class ThreadFollower:
     def run_job(self, job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a job in an executor's thread, and trace that thread unless something already does."""
         if sys.gettrace() is None:
-            sys.settrace(self.on_call)
+            sys.settrace(self._tracer)
         return job(*args, **kwargs)
 
 
@@ -77,7 +81,7 @@ def following_threads(on_function: Callable[[Any], object]) -> Iterator[None]:
         return bound_submit(followed_job, *args, **kwargs)
 
     FOLLOWER.set(follower)
-    threading.settrace(follower.on_new_thread)
+    threading.settrace(follower.first_tracer)
     ThreadPoolExecutor.submit = submit  # type: ignore[assignment,method-assign]
     try:
         yield
@@ -87,7 +91,7 @@ def following_threads(on_function: Callable[[Any], object]) -> Iterator[None]:
         # The run may have started an agent that has put its own hooks over ours. Those have to stay.
         if ThreadPoolExecutor.submit is submit:
             ThreadPoolExecutor.submit = original_submit  # type: ignore[method-assign]
-        if threading.gettrace() == follower.on_new_thread:
+        if threading.gettrace() is follower.first_tracer:
             threading.settrace(None)
         for function in list(follower.functions.values()):
             on_function(function)

@@ -210,15 +210,16 @@ class ThreadTracer:
         # The key is the code's id, because copies of a function in different files compare equal.
         self._has_sites: dict[int, bool] = {}
         self._kept_alive: list[CodeType] = []  # so that Python does not reuse those ids
+        self._tracer = self._on_call  # It has to outlive its use: see ThreadFollower.
         self._previous_tracer: Any = sys.gettrace()
         # If a watched task calls another one eagerly, the outer run's tracer serves both.
         owner_of_previous = getattr(self._previous_tracer, "__self__", None)
         is_inside_watched_run = type(owner_of_previous) is ThreadTracer
         if not is_inside_watched_run:
-            sys.settrace(self._on_call)
+            sys.settrace(self._tracer)
 
     def stop(self) -> None:
-        if sys.gettrace() == self._on_call:  # Otherwise a debugger has taken over.
+        if sys.gettrace() is self._tracer:  # Otherwise a debugger has taken over.
             sys.settrace(self._previous_tracer)
 
     def _on_call(self, frame: FrameType, event: str, argument: Any) -> Any:
@@ -227,7 +228,7 @@ class ThreadTracer:
         if self._previous_tracer is not None:
             other_line_tracer = self._previous_tracer(frame, event, argument)
             if sys.gettrace() is self._previous_tracer:  # Coverage installs itself again whenever it is called.
-                sys.settrace(self._on_call)
+                sys.settrace(self._tracer)
 
         code = frame.f_code
         is_project = self._is_project_file.get(code.co_filename)  # None for a file that is new to us

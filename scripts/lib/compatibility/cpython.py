@@ -127,6 +127,8 @@ def compare(module: str, places: list[str], pattern: str) -> list[tuple[str, str
                 verdict = "passed"
             elif test in known:
                 verdict = f"known: {known[test]}"
+            elif result.outcome == "skipped" and test.endswith(".test_closerange"):
+                verdict = "known: needs consecutive free descriptors"  # which depends on what the process has closed
             elif not failures(run(place, module, [test], plain)):
                 verdict = "passed alone"
             elif place == "child" and failures(run("prefork", module, [test], plain)):

@@ -120,6 +120,12 @@ def test_examination_bears_other_runs_threads_and_time_limits(tmp_path: Path) ->
     run_program(tmp_path, "examiner")
 
 
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="later versions collect garbage only between instructions")
+@pytest.mark.parametrize("tracer", ["follow_thread", "trace_run"])
+def test_tracing_can_end_inside_a_finalizer(tmp_path: Path, tracer: str) -> None:
+    run_program(tmp_path, "collected_tracer", tracer, PYTHONMALLOC="debug")
+
+
 @pytest.mark.full
 def test_large_containers_are_not_copied(tmp_path: Path) -> None:
     run_program(tmp_path, "large_tables")
