@@ -111,7 +111,7 @@ def test_ten_thousand_concurrent_tasks_fit_memory_budget(
 def test_hundred_thousand_concurrent_tasks_fit_memory_budget(
     scene: Scene, marks: Marks, broker: str, told: Told
 ) -> None:
-    """Under 1.2 GB. A cold shutdown loses none: another worker requeues those that it has no time for."""
+    """A cold shutdown loses none: another worker requeues those that it has no time for."""
     count = 100_000
     with scene.worker(worker={"concurrency": count, "prefetch_multiplier": 1}) as worker:
         scene.send("sleep_for_good", count=count)
@@ -119,7 +119,8 @@ def test_hundred_thousand_concurrent_tasks_fit_memory_budget(
         peak = worker.peak_rss_bytes
         assert worker.stop(signal.SIGQUIT, timeout=200.0) == EXIT_PUT_BACK
     told(f"{broker}: {count} asleep at once: {peak / MEGABYTE:.0f} MB at the peak")
-    assert peak < 1_200 * MEGABYTE
+    more = 300 if sys.version_info >= (3, 14) else 0  # where a waiting task takes 3 KB more, as above
+    assert peak < (1_200 + more) * MEGABYTE
     with scene.worker("other", worker={"queues": "other"}):
         wait_until(lambda: scene.waiting() == count and not scene.held(), 240.0, "all are requeued", scene.waiting)
 
