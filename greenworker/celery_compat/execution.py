@@ -200,8 +200,10 @@ class CelerySettler(Settler):
         super().settle(request, outcome)
 
     def _report(self, request: CeleryRequest, outcome: Outcome) -> Outcome:
-        """Report an outcome to Celery's Request, unless that would call the errbacks of a task that has succeeded."""
+        """Report an outcome to Celery's Request, unless that would fail a task that has succeeded or has a retry."""
         is_lost = isinstance(outcome, Requeued) and request.delivery.settled is not None
+        if is_lost and request.has_successor:
+            return Ignored()
         if not (is_lost and request.has_succeeded):
             return _report_to_celery(request, outcome)
         OUTAGE_TIMEOUT.set(0.0)  # a shutdown has no time to wait for an unavailable result backend

@@ -111,10 +111,14 @@ class CeleryHandoff(Handoff):
         request.trace.successors = self._successors(request, state)
         self.app.on_successor(request)
 
+    def note_sigterm_handler(self, request: Request) -> None:
+        cast(CeleryRequest, request).has_handled_sigterm = True
+
     def conclude(self, request: Request, outcome: Outcome, state: TraceReport | None) -> Outcome:
         request = cast(CeleryRequest, request)
         request.on_fast_path = False
         if state is None:
+            _report_survived_terminate(request, outcome)
             return outcome
         trace = state.trace
         trace.successors = self._successors(request, state)
@@ -125,9 +129,7 @@ class CeleryHandoff(Handoff):
                 getattr(request.celery, name)(*args)
             elif args[0] or _has_own_request(request):
                 request.celery.on_success(args)
-        if isinstance(request.stopping, Revoked) and not isinstance(outcome, Revoked):  # as after its SIGTERM handler
-            fields = {"terminated": True, "signum": request.stopping.signum or signal.SIGTERM, "expired": False}
-            task_revoked.send(request.task.celery, request=Context(request.celery.request_dict), **fields)
+        _report_survived_terminate(request, outcome)
         if trace.requeue is not None and not isinstance(outcome, Rejected):
             return Rejected(str(outcome.error), trace.requeue)
         return outcome if state.returned is None else Succeeded(RemoteValue(*state.returned))
@@ -194,6 +196,16 @@ class CeleryHandoff(Handoff):
         links, queues = _without_queues(request.trace.successors)
         with suppress(Exception):  # ``report`` fails in the same way, and says why
             self.send_interim(TraceReport(TraceState(successors=links), queues, [], None))
+
+
+def _report_survived_terminate(request: CeleryRequest, outcome: Outcome) -> None:
+    """Send task_revoked for a task that was terminated, but has ended in another way, as after its SIGTERM handler."""
+    stopping = request.stopping
+    if isinstance(outcome, Revoked) or not (request.has_handled_sigterm or isinstance(stopping, Revoked)):
+        return
+    signum = stopping.signum if isinstance(stopping, Revoked) else None
+    fields = {"terminated": True, "signum": signum or signal.SIGTERM, "expired": False}
+    task_revoked.send(request.task.celery, request=Context(request.celery.request_dict), **fields)
 
 
 def _without_queues(links: tuple[Link, ...]) -> tuple[tuple[Link, ...], list[tuple[str, Any] | None]]:

@@ -176,7 +176,15 @@ class ProducerProxy:
             if is_task(body, options) and len(declare) <= 1 and all(isinstance(each, Queue) for each in declare):
                 self._publish_task(body, options)
                 return None
-        return self._publish_with_kombu(body, options)
+        sent = self._publish_with_kombu(body, options)
+        if is_task(body, options):
+            self._note_sent(options.get("correlation_id"))
+        return sent
+
+    def _note_sent(self, task_id: str | None) -> None:
+        """Tell the worker if the running task has published its own retry or replacement."""
+        if (request := own_request(task_id)) is not None:
+            self._app.on_successor(request)
 
     def _publish_task(self, body: Any, options: Mapping[str, Any]) -> None:
         outgoing = outgoing_task(self._app, body, **options)
@@ -187,6 +195,7 @@ class ProducerProxy:
         if request is None or _SENDS_AT_ONCE.get():
             try:
                 outages.publish(self._app.publisher, [outgoing], self._app.outage_timeout)
+                self._note_sent(task_id)
                 return
             except BrokerError as exc:
                 raise OperationalError(str(exc)) from exc

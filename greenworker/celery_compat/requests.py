@@ -110,6 +110,7 @@ class CeleryRequest(Request):
     """A request with the extra state that Celery needs. All but ``trace`` concerns only the current process.
 
     * ``announced``: Celery's strategy has logged the message and sent task_received.
+    * ``has_handled_sigterm``: a terminate was left to the task's own handler, in its child.
     * ``start_limits``: starts the time limits. Set by the executor until the run reaches the task body.
     * ``on_fast_path``: it runs without Celery's tracer (``fast_path``), from task_prerun until after task_postrun.
     * ``fates``: the successors that are being published, if the worker holds their only copy (``held_retries``).
@@ -121,6 +122,7 @@ class CeleryRequest(Request):
         "_celery_context",
         "announced",
         "fates",
+        "has_handled_sigterm",
         "on_fast_path",
         "start_limits",
         "trace",
@@ -130,7 +132,7 @@ class CeleryRequest(Request):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.announced = self.on_fast_path = False
+        self.announced = self.on_fast_path = self.has_handled_sigterm = False
         self.start_limits: StartLimits | None = None
         self.trace = TraceState()
         self.fates: dict[Outgoing, Future[Fate]] | None = None
@@ -142,6 +144,10 @@ class CeleryRequest(Request):
         if name.startswith("__"):
             raise AttributeError(name)
         return getattr(self.celery, name)
+
+    @property
+    def has_successor(self) -> bool:
+        return self.fates is not None
 
     @property
     def soft_time_limit(self) -> float | None:

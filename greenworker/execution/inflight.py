@@ -30,6 +30,7 @@ logger = logging.getLogger(__name__)
 
 # The states of an entry. Each attempt to report a lost task increments the state beyond STARTED.
 FREE, SESSION, ACK_SENT, ACK_STORED, STARTED = range(5)
+RETRY_SENT = 253  # its retry or replacement is on the broker, so a crash loses nothing
 BODY_RETURNED = 254  # it has succeeded, but its links may be unsent
 SUCCEEDED = 255  # only its result is still to be stored
 

@@ -231,6 +231,11 @@ class Request:
             settled = self.delivery
             settled.settle(settlement)
 
+    @property
+    def has_successor(self) -> bool:
+        """Whether the body of an early-acked task has sent a retry or a replacement, which carries its work on."""
+        return False
+
     def note_success(self) -> None:
         """Record that the body of a task with links has returned, so that no later crash or stop calls its errbacks."""
         self.has_succeeded = True

@@ -19,6 +19,7 @@ from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.inflight import (
     ACK_STORED,
     BODY_RETURNED,
+    RETRY_SENT,
     SESSION,
     STARTED,
     SUCCEEDED,
@@ -69,7 +70,8 @@ class Recovery:
     It cleans up after dead worker processes of this app, using the in-flight files that they left behind. Their unacked
     messages are released without waiting for the lease to expire. Each early-acked task fails with WorkerLostError,
     unless it certainly never started, in which case its message is republished. A task that had succeeded only
-    gets that error as its result, because an errback or a second run would undo or repeat its work.
+    gets that error as its result, because an errback or a second run would undo or repeat its work. One
+    that had sent its retry is left to that.
     """
 
     def __init__(self, worker: WorkController, executor: TaskExecutor, settler: Settler, replacer: Replacer) -> None:
@@ -93,6 +95,9 @@ class Recovery:
                     if state == ACK_STORED and file.same_boot:
                         logger.warning("Task %s[%s] is requeued: its process died before it started", name, task_id)
                         self._requeue(delivery, entry)
+                    elif state == RETRY_SENT:
+                        logger.warning("Task %s[%s] had sent its retry before its process died", name, task_id)
+                        entry.remove()
                     elif state in (BODY_RETURNED, SUCCEEDED):
                         request = self._request(delivery, entry)
                         if state == BODY_RETURNED:
@@ -137,9 +142,7 @@ class Recovery:
         request.inflight.mark(state)
         CURRENT.set(request)
         if self._has_result(request):
-            logger.warning(
-                "Task %s was not lost after all: keeping its stored result. Check that its links ran", request
-            )
+            logger.warning("Task %s has a stored result after all, which is kept. Check that its links ran", request)
             request.stopping = Ignored()
         request.move(SUBMIT)
         self._executor.perform(run)

@@ -94,9 +94,9 @@ class Shutdown:
 
     def summary(self) -> str:
         """Say what has become of the tasks that could not finish."""
-        succeeded = sum(request.has_succeeded for request in self._acked)
-        lost = len(self._acked) - succeeded
-        finished = self._unstored + succeeded
+        done = sum(request.has_succeeded or request.has_successor for request in self._acked)
+        lost = len(self._acked) - done
+        finished = self._unstored + done
         is_cut_off = self._source is not None and not self._source.has_closed_cleanly
         returned = 0 if is_cut_off else len(self._unacked) - self._unreturned
         text = f"{returned} running task(s) requeued"

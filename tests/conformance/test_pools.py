@@ -141,6 +141,17 @@ def test_terminate_ends_a_task_and_reports_its_signal(
 
 
 @FULL
+def test_task_revoked_is_sent_for_a_task_that_ignores_sigterm_until_its_time_limit(run: Run) -> None:
+    with run.worker("greenworker", "-c", "1"):
+        result = run.scene.celery.send_task("pools.persist", [True], time_limit=5)
+        run.wait_for("persisting")
+        result.revoke(terminate=True)
+        run.wait_for("revoked")
+        assert type(result.get(timeout=30, propagate=False)).__name__ == "TimeLimitExceeded"
+    assert [line["signum"] for line in run.scene.journal.lines() if "signum" in line] == [signal.SIGTERM]
+
+
+@FULL
 def test_the_revokes_in_celerys_statedb_are_adopted(run: Run) -> None:
     flags = "-P", "threads", "--statedb", "%n.state", "-l", "FATAL", "--without-mingle"
     with run.worker("celery", *flags):

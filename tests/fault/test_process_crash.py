@@ -128,7 +128,7 @@ def test_a_result_that_was_stored_before_the_crash_is_kept(open_scene: OpenScene
     run_until_crash(scene.worker())
     scene.celery.backend.mark_as_done(crash, 42)
     with scene.worker() as worker:
-        worker.wait_for_line(rf"\[{crash}\] was not lost after all")
+        worker.wait_for_line(rf"\[{crash}\] has a stored result after all")
     assert scene.outcome(crash) == 42
     assert not inflight_files(scene)
 

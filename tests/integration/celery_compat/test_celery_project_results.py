@@ -12,6 +12,7 @@ import pytest
 from celery import Celery
 from kombu import Connection, Queue
 
+from greenworker.execution.inflight import RETRY_SENT
 from tests.conftest import skip_or_fail
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -169,4 +170,29 @@ def test_a_retry_is_sent_once_and_does_not_wait_for_a_run_that_goes_on(
         (tmp_path / "finish").touch()
         assert shop.stop() == 0
     assert json.loads(client(redis_url).get(f"celery-task-meta-{task_id}"))["status"] == "RETRY"
+    assert count_retries(rabbitmq_url) == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("ini", [GREEN, {}], ids=["green", "default"])
+@pytest.mark.parametrize(("signum", "throw"), [(signal.SIGQUIT, True), (signal.SIGKILL, True), (signal.SIGKILL, False)])
+def test_a_task_that_has_sent_its_retry_does_not_fail_with_its_worker(
+    tmp_path: Path, rabbitmq_url: str, redis_url: str, ini: Ini, signum: signal.Signals, throw: bool
+) -> None:
+    """A failure would call its errbacks and end its chord, although the retry may succeed."""
+
+    def is_recorded() -> bool:
+        blocks = (each.read_bytes() for each in tmp_path.glob("state/**/*.inflight"))
+        return any(RETRY_SENT in each[::64] for each in blocks)  # a block begins with its state
+
+    with worker(tmp_path, rabbitmq_url, redis_url, ini) as shop, Celery(broker=rabbitmq_url) as sender:
+        task_id = sender.send_task("shop.linger_after_retry", (0, throw), queue=QUEUE).id
+        wait_until(lambda: count_retries(rabbitmq_url) and is_recorded(), what="the retry")
+        shop.stop(signum)
+        assert "lost because" not in shop.output
+    if signum == signal.SIGKILL:
+        with worker(tmp_path, rabbitmq_url, redis_url, ini) as successor:
+            successor.wait_for_line("had sent its retry before its process died")
+            assert successor.stop() == 0
+    assert client(redis_url).get(f"celery-task-meta-{task_id}") is None
     assert count_retries(rabbitmq_url) == 1

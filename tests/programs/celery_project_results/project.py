@@ -31,11 +31,11 @@ def note_retries(self, number):
 
 
 @app.task(bind=True, acks_late=False)
-def linger_after_retry(self, number):
+def linger_after_retry(self, number, throw=True):
     note.run(self.request.retries)
     if not self.request.retries:
         try:
-            raise self.retry(countdown=0, queue="retries")
+            raise self.retry(countdown=0, queue="retries", throw=throw)
         finally:
             while not os.path.exists("finish"):
                 time.sleep(0.05)

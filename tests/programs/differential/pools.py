@@ -131,7 +131,9 @@ def export():
 
 
 @app.task(name="pools.persist")
-def persist():
+def persist(ignores_sigterm=False):
+    if ignores_sigterm:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
     note(event="persisting")
     try:
         wait_for("exported")

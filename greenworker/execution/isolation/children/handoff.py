@@ -43,6 +43,9 @@ class Handoff:
     def receive_interim(self, request: Request, state: Any) -> None:
         """Take what the child has passed to ``send_interim`` while the task is still running."""
 
+    def note_sigterm_handler(self, request: Request) -> None:
+        """Note that the task's own handler for SIGTERM has taken a terminate."""
+
     def conclude(self, request: Request, outcome: Outcome, state: Any) -> Outcome:
         """Return the request's final outcome. ``state`` comes from ``report``, or is None if the child has died."""
         return outcome

@@ -271,6 +271,7 @@ class ChildProcess:
 
     def _leave_to_handler(self, request: Request) -> None:
         """Do not kill the child, unless its task has been stopped for another reason meanwhile."""
+        self._services.handoff.note_sigterm_handler(request)
         if self._kill_entry is not None and isinstance(request.stopping, Revoked) and request.stopping.by_sigterm:
             self._kill_entry.cancel()
             self._stopped = False
