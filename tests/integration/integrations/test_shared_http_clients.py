@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import urllib3
 
 from tests.conftest import skip_or_fail
 from tests.support.greenproc import run_patched
@@ -50,6 +51,7 @@ def test_a_default_client_has_a_connection_for_each_caller_and_polls_without_yie
 
 @pytest.mark.quick_cases("gevent")
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+@pytest.mark.skipif(urllib3.__version__.startswith("1."), reason="only version 2 gets this speedup")
 def test_urllib3_checks_an_idle_connection_without_yielding(pool: str) -> None:
     run_patched(pool, load_program("libraries/with_urllib3"))
 
