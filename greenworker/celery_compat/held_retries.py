@@ -4,7 +4,7 @@ The settler publishes these after the run (``publishing``), which usually ends w
 backend may hang, a hook may be slow, or the task may catch Retry and go on. If the task was acked early, a kill would
 then lose a message that Celery has already sent. So after MAX_HOLD, the message is published while the run goes on.
 
-From then on the task is not lost with its worker, and must not be failed: that would call its errbacks and end its chord.
+From then on, the task must not fail with its worker. That would call its errbacks and end its chord.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from greenworker.execution.shared_state.environment import EnvironmentWatch
 from greenworker.execution.shared_state.hazards import Hazard, Hazards, is_cleared
 from greenworker.execution.shared_state.history import TaskHistory
 from greenworker.execution.shared_state.own_connections import is_direct_connection
+from greenworker.execution.shared_state.resumed_greenlets import preparing_resumed_greenlets
 from greenworker.execution.shared_state.rules import WatchedRun
 from greenworker.execution.shared_state.sessions import check_session
 from greenworker.execution.shared_state.source import ProjectCode
@@ -126,7 +127,8 @@ class ComparedRun:
             max_calls=MAX_CALLS_AFTER_CLEAN_RUN if history.last_run_was_clean else MAX_CALLS,
         )
         try:
-            yield
+            with preparing_resumed_greenlets(self._watch.monitoring_tool()):
+                yield
         finally:
             was_undisturbed = stop_following()
             # ``on_function`` adds each module that the run enters. A new one was not among the snapshot's roots.

@@ -80,6 +80,11 @@ class Watch:
         MONITORING.set_events(self._tool_id, events.PY_START)  # ``_on_start`` turns on LINE for single functions.
         return True
 
+    def monitoring_tool(self) -> int | None:
+        """Start monitoring, and return the watch's id for ``sys.monitoring``, or None if it cannot have one."""
+        self.start_monitoring()
+        return self._tool_id
+
     def count_run(self, task: str) -> int:
         """Note that a run begins, and return its number."""
         number = self.runs[task] + 1

@@ -177,7 +177,7 @@ def test_a_retry_is_sent_once_and_does_not_wait_for_a_run_that_goes_on(
 @pytest.mark.parametrize("ini", [GREEN, {}], ids=["green", "default"])
 @pytest.mark.parametrize(("signum", "throw"), [(signal.SIGQUIT, True), (signal.SIGKILL, True), (signal.SIGKILL, False)])
 def test_a_task_that_has_sent_its_retry_does_not_fail_with_its_worker(
-    tmp_path: Path, rabbitmq_url: str, redis_url: str, ini: Ini, signum: signal.Signals, throw: bool
+    tmp_path: Path, rabbitmq_url: str, redis_url: str, ini: Ini, *, signum: signal.Signals, throw: bool
 ) -> None:
     """A failure would call its errbacks and end its chord, although the retry may succeed."""
 

@@ -126,6 +126,10 @@ def test_tracing_can_end_inside_a_finalizer(tmp_path: Path, tracer: str) -> None
     run_program(tmp_path, "collected_tracer", tracer, PYTHONMALLOC="debug")
 
 
+def test_an_exception_can_leave_a_greenlet_that_is_older_than_the_run(tmp_path: Path) -> None:
+    run_program(tmp_path, "suspended_greenlet")
+
+
 @pytest.mark.full
 def test_large_containers_are_not_copied(tmp_path: Path) -> None:
     run_program(tmp_path, "large_tables")
