@@ -9,6 +9,7 @@ import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.request import urlopen
 
+import django
 import pytest
 
 from greenworker.control.diagnosis.costs import MIN_SHARE
@@ -109,7 +110,8 @@ def check_parts(rows, port):
 @pytest.mark.parametrize("pool", quick_only(["gevent", "eventlet"], "gevent"))
 def test_parts_of_100_tasks_at_once(shop, port, pool):
     settings = {"concurrency": 100, "database_connections": 50, "pool": pool}
-    consent = {"task": {"begins_green": "yes"}} if pool == "eventlet" else {}  # or psycopg blocks it, as in Celery
+    would_block = pool == "eventlet" or django.VERSION < (4, 2)  # as in Celery; an older Django uses psycopg2
+    consent = {"task": {"begins_green": "yes"}} if would_block else {}
     worker = shop.start(worker=settings, http={"listen": "127.0.0.1:0"}, **consent)
     rows = measure(shop, COUNTS)
     check_parts(rows, port)
