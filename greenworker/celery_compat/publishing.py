@@ -17,6 +17,7 @@ worker, that is a ProducerProxy. Celery's client still builds the messages and s
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
@@ -25,6 +26,7 @@ from functools import partial, wraps
 from typing import Any
 
 from celery.app.task import Task as BaseTask
+from celery.exceptions import Ignore
 from celery.utils.saferepr import saferepr
 from kombu.entity import Queue
 from kombu.exceptions import OperationalError
@@ -59,6 +61,7 @@ def install_producers(app: CeleryClient) -> None:
     amqp = app.celery.amqp
     amqp.create_task_message = partial(_create_message, amqp.create_task_message)
     BaseTask.retry = _noting_throw(BaseTask.retry)
+    BaseTask.replace = _noting_replacement(BaseTask.replace)
 
 
 def _noting_throw(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -72,6 +75,28 @@ def _noting_throw(original: Callable[..., Any]) -> Callable[..., Any]:
             _SENDS_AT_ONCE.reset(token)
 
     return retry
+
+
+def _noting_replacement(original: Callable[..., Any]) -> Callable[..., Any]:
+    """A workflow that replaces a task begins with other ids, so its messages do not show that it is a successor."""
+
+    @wraps(original)
+    def replace(self: Any, *args: Any, **options: Any) -> Any:
+        try:
+            return original(self, *args, **options)
+        except Ignore:
+            _note_successor(self.request.id)
+            raise
+
+    return replace
+
+
+def _note_successor(task_id: str | None) -> None:
+    """If ``task_id`` is that of the running task, tell the worker that it has sent its retry or replacement."""
+    request = own_request(task_id)
+    if request is not None:
+        request.continued_at = min(request.continued_at, time.monotonic())
+        request.task.app.on_successor(request)
 
 
 def _create_message(create: Callable[..., Any], task_id: str, name: str, *args: Any, **options: Any) -> Any:
@@ -178,13 +203,8 @@ class ProducerProxy:
                 return None
         sent = self._publish_with_kombu(body, options)
         if is_task(body, options):
-            self._note_sent(options.get("correlation_id"))
+            _note_successor(options.get("correlation_id"))
         return sent
-
-    def _note_sent(self, task_id: str | None) -> None:
-        """Tell the worker if the running task has published its own retry or replacement."""
-        if (request := own_request(task_id)) is not None:
-            self._app.on_successor(request)
 
     def _publish_task(self, body: Any, options: Mapping[str, Any]) -> None:
         outgoing = outgoing_task(self._app, body, **options)
@@ -195,7 +215,7 @@ class ProducerProxy:
         if request is None or _SENDS_AT_ONCE.get():
             try:
                 outages.publish(self._app.publisher, [outgoing], self._app.outage_timeout)
-                self._note_sent(task_id)
+                _note_successor(task_id)
                 return
             except BrokerError as exc:
                 raise OperationalError(str(exc)) from exc
@@ -205,7 +225,7 @@ class ProducerProxy:
         name = outgoing.envelope.headers.get("task", request.message.task)
         request.trace.successors = (*request.trace.successors, Link(task_id, name, outgoing))
         if BEFORE_NEXT_STEP.get() is None:
-            self._app.on_successor(request)
+            _note_successor(task_id)
 
     def _publish_with_kombu(self, body: Any, options: Mapping[str, Any]) -> Any:
         timeout = self._app.outage_timeout

@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import inspect
 import json
+import math
 import signal
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
@@ -110,6 +111,7 @@ class CeleryRequest(Request):
     """A request with the extra state that Celery needs. All but ``trace`` concerns only the current process.
 
     * ``announced``: Celery's strategy has logged the message and sent task_received.
+    * ``continued_at``: when the body sent its retry or replacement (monotonic).
     * ``has_handled_sigterm``: a terminate was left to the task's own handler, in its child.
     * ``start_limits``: starts the time limits. Set by the executor until the run reaches the task body.
     * ``on_fast_path``: it runs without Celery's tracer (``fast_path``), from task_prerun until after task_postrun.
@@ -121,6 +123,7 @@ class CeleryRequest(Request):
         "_celery",
         "_celery_context",
         "announced",
+        "continued_at",
         "fates",
         "has_handled_sigterm",
         "on_fast_path",
@@ -135,6 +138,7 @@ class CeleryRequest(Request):
         self.announced = self.on_fast_path = self.has_handled_sigterm = False
         self.start_limits: StartLimits | None = None
         self.trace = TraceState()
+        self.continued_at = math.inf
         self.fates: dict[Outgoing, Future[Fate]] | None = None
         self._celery: Any = None
         self._celery_context: Any = None

@@ -25,6 +25,8 @@ from celery.backends.base import Backend
 from celery.exceptions import Reject, TimeoutError
 
 from greenworker.base.observations import report_result_wait
+from greenworker.celery_compat.held_retries import MAX_HOLD
+from greenworker.celery_compat.requests import own_request
 from greenworker.protocol.results import READY_STATES, RETRY
 
 logger = logging.getLogger(__name__)
@@ -196,6 +198,22 @@ class SharedBackend(Backend):  # type: ignore[misc]
     def _store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
         write = partial(_without_retries(super()._store_result), task_id, result, state, *args, **kwargs)
         return self.outage.store(state, write)
+
+    def mark_as_retry(self, task_id: str, *args: Any, **kwargs: Any) -> Any:
+        if self._is_overtaken(task_id):
+            return None
+        return super().mark_as_retry(task_id, *args, **kwargs)
+
+    def _is_overtaken(self, task_id: str) -> bool:
+        """Return whether a run has gone on for so long that its retry has already ended, or has been revoked."""
+        request = own_request(task_id)
+        read = getattr(self, "_get_task_meta_for", None)
+        if request is None or read is None or request.acks_late:
+            return False
+        if time.monotonic() - request.continued_at < MAX_HOLD:
+            return False
+        meta = self.outage.try_once(partial(_without_retries(read), task_id))
+        return meta is not None and meta["status"] in READY_STATES
 
     def probe(self) -> None:
         """Log an outage if the backend is unavailable right now."""

@@ -175,9 +175,11 @@ def test_a_retry_is_sent_once_and_does_not_wait_for_a_run_that_goes_on(
 
 @pytest.mark.full
 @pytest.mark.parametrize("ini", [GREEN, {}], ids=["green", "default"])
-@pytest.mark.parametrize(("signum", "throw"), [(signal.SIGQUIT, True), (signal.SIGKILL, True), (signal.SIGKILL, False)])
+@pytest.mark.parametrize(
+    ("signum", "how"), [(signal.SIGQUIT, "retry"), *((signal.SIGKILL, how) for how in ("retry", "go on", "replace"))]
+)
 def test_a_task_that_has_sent_its_retry_does_not_fail_with_its_worker(
-    tmp_path: Path, rabbitmq_url: str, redis_url: str, ini: Ini, *, signum: signal.Signals, throw: bool
+    tmp_path: Path, rabbitmq_url: str, redis_url: str, ini: Ini, *, signum: signal.Signals, how: str
 ) -> None:
     """A failure would call its errbacks and end its chord, although the retry may succeed."""
 
@@ -186,7 +188,7 @@ def test_a_task_that_has_sent_its_retry_does_not_fail_with_its_worker(
         return any(RETRY_SENT in each[::64] for each in blocks)  # a block begins with its state
 
     with worker(tmp_path, rabbitmq_url, redis_url, ini) as shop, Celery(broker=rabbitmq_url) as sender:
-        task_id = sender.send_task("shop.linger_after_retry", (0, throw), queue=QUEUE).id
+        task_id = sender.send_task("shop.linger_after_retry", (0, how), queue=QUEUE).id
         wait_until(lambda: count_retries(rabbitmq_url) and is_recorded(), what="the retry")
         shop.stop(signum)
         assert "lost because" not in shop.output
@@ -196,3 +198,35 @@ def test_a_task_that_has_sent_its_retry_does_not_fail_with_its_worker(
             assert successor.stop() == 0
     assert client(redis_url).get(f"celery-task-meta-{task_id}") is None
     assert count_retries(rabbitmq_url) == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("ini", [GREEN, {}], ids=["green", "default"])
+def test_a_run_that_goes_on_does_not_overwrite_the_final_state_of_its_retry(
+    tmp_path: Path, rabbitmq_url: str, redis_url: str, ini: Ini
+) -> None:
+    with worker(tmp_path, rabbitmq_url, redis_url, ini) as shop, Celery(backend=redis_url) as other:
+        [task_id] = send(rabbitmq_url, "shop.linger_after_retry", 1)
+        wait_until(lambda: count_retries(rabbitmq_url), what="the retry")
+        other.backend.mark_as_failure(task_id, ValueError("as another worker would"))
+        (tmp_path / "finish").touch()
+        assert shop.stop() == 0
+        assert other.backend.get_state(task_id) == "FAILURE"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("ini", [GREEN, {}], ids=["green", "default"])
+def test_the_next_worker_reports_a_task_that_was_lost_while_the_result_backend_was_down(
+    tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest, ini: Ini
+) -> None:
+    skip_or_fail(request, redis_server.missing())
+    redis = RedisServer(tmp_path / "redis")
+    with worker(tmp_path, rabbitmq_url, redis.url(), ini) as shop, Celery(broker=rabbitmq_url) as sender:
+        shop.wait_for_line("Results cannot be stored")
+        task_id = sender.send_task("shop.linger_after_retry", (0, "nothing"), queue=QUEUE).id
+        wait_until((tmp_path / "notes").exists, what="the task")
+        shop.stop(signal.SIGQUIT)
+    with redis, worker(tmp_path, rabbitmq_url, redis.url(), ini):
+        looker, key = client(redis.url()), f"celery-task-meta-{task_id}"
+        wait_until(lambda: looker.exists(key), what="the result")
+        assert json.loads(looker.get(key))["result"]["exc_type"] == "WorkerLostError"

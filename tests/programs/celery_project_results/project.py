@@ -31,11 +31,13 @@ def note_retries(self, number):
 
 
 @app.task(bind=True, acks_late=False)
-def linger_after_retry(self, number, throw=True):
-    note.run(self.request.retries)
-    if not self.request.retries:
-        try:
-            raise self.retry(countdown=0, queue="retries", throw=throw)
-        finally:
-            while not os.path.exists("finish"):
-                time.sleep(0.05)
+def linger_after_retry(self, number, how="retry"):
+    try:
+        if how == "replace":
+            self.replace(note.si(1).set(queue="retries") | note.si(2))
+        elif how != "nothing":
+            self.retry(countdown=0, queue="retries", throw=how == "retry")
+    finally:
+        note.run(number)
+        while not os.path.exists("finish"):
+            time.sleep(0.05)
