@@ -15,6 +15,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, cast
 
@@ -306,10 +307,8 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
         case Requeued(terminated=False) if request.delivery.settled is not None:
             OUTAGE_TIMEOUT.set(0.0)  # a shutdown has no time to wait for an unavailable result backend
             lost = "The worker stopped while the task was running, and its message had been acked early"
-            try:
+            with suppress(celery_errors.Reject):  # raised, and already logged, if the backend is unavailable
                 celery.on_failure(exception_info(celery_errors.WorkerLostError(lost)))
-            except celery_errors.Reject:  # raised, and already logged, if the backend is unavailable
-                request.inflight = None  # its entry stays in the file, so the next worker reports the loss
         case Failed(error):
             reported = error
             if isinstance(error, WorkerLostError):

@@ -61,7 +61,7 @@ def install_producers(app: CeleryClient) -> None:
     amqp = app.celery.amqp
     amqp.create_task_message = partial(_create_message, amqp.create_task_message)
     BaseTask.retry = _noting_throw(BaseTask.retry)
-    BaseTask.replace = _noting_replacement(BaseTask.replace)
+    BaseTask.on_replace = _noting_replacement(BaseTask.on_replace)
 
 
 def _noting_throw(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -81,14 +81,14 @@ def _noting_replacement(original: Callable[..., Any]) -> Callable[..., Any]:
     """A workflow that replaces a task begins with other ids, so its messages do not show that it is a successor."""
 
     @wraps(original)
-    def replace(self: Any, *args: Any, **options: Any) -> Any:
+    def on_replace(self: Any, sig: Any) -> Any:
         try:
-            return original(self, *args, **options)
+            return original(self, sig)
         except Ignore:
             _note_successor(self.request.id)
             raise
 
-    return replace
+    return on_replace
 
 
 def _note_successor(task_id: str | None) -> None:

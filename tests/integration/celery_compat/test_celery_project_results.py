@@ -212,21 +212,3 @@ def test_a_run_that_goes_on_does_not_overwrite_the_final_state_of_its_retry(
         (tmp_path / "finish").touch()
         assert shop.stop() == 0
         assert other.backend.get_state(task_id) == "FAILURE"
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("ini", [GREEN, {}], ids=["green", "default"])
-def test_the_next_worker_reports_a_task_that_was_lost_while_the_result_backend_was_down(
-    tmp_path: Path, rabbitmq_url: str, request: pytest.FixtureRequest, ini: Ini
-) -> None:
-    skip_or_fail(request, redis_server.missing())
-    redis = RedisServer(tmp_path / "redis")
-    with worker(tmp_path, rabbitmq_url, redis.url(), ini) as shop, Celery(broker=rabbitmq_url) as sender:
-        shop.wait_for_line("Results cannot be stored")
-        task_id = sender.send_task("shop.linger_after_retry", (0, "nothing"), queue=QUEUE).id
-        wait_until((tmp_path / "notes").exists, what="the task")
-        shop.stop(signal.SIGQUIT)
-    with redis, worker(tmp_path, rabbitmq_url, redis.url(), ini):
-        looker, key = client(redis.url()), f"celery-task-meta-{task_id}"
-        wait_until(lambda: looker.exists(key), what="the result")
-        assert json.loads(looker.get(key))["result"]["exc_type"] == "WorkerLostError"

@@ -35,9 +35,8 @@ def linger_after_retry(self, number, how="retry"):
     try:
         if how == "replace":
             self.replace(note.si(1).set(queue="retries") | note.si(2))
-        elif how != "nothing":
+        else:
             self.retry(countdown=0, queue="retries", throw=how == "retry")
     finally:
-        note.run(number)
         while not os.path.exists("finish"):
             time.sleep(0.05)
