@@ -117,7 +117,7 @@ def serve_child(worker: WorkController, index: int, jobs: int, reports: int, *ca
     # A process that a task forks must not keep the sockets open, or the worker would not notice a crash.
     os.register_at_fork(after_in_child=partial(_detach, [jobs, reports, *calls]))
     receiver = Receiver(job_socket.recv)
-    with suppress(EOFError, BrokenPipeError):
+    with suppress(EOFError):
         child.send(ReportKind.READY, is_listening(own_sockets() - inherited_sockets))
         while True:
             child.coroutines.run_until_readable(jobs)
@@ -382,7 +382,8 @@ class ChildWorker:
             with suppress(TypeError):  # a RemoteValue
                 data = pickle.dumps(message)
         data = frame(data or dumps_with_errors(message))
-        with self._send_lock:
+        # If the worker has died, this process is about to be killed. Until then, an error here would fail its task.
+        with self._send_lock, suppress(ConnectionError):
             self._reports.sendall(data)
 
     def _send_event(self, kind: str, fields: Mapping[str, Any]) -> None:
