@@ -53,8 +53,9 @@ class InstantReplacer:
 class SettlerBench:
     """A settler and its collaborators. Pass ``replacer`` or ``clock`` to override the fakes."""
 
-    def __init__(self, replacer: Any = None, clock: FakeClock | None = None) -> None:
+    def __init__(self, replacer: Any = None, clock: FakeClock | None = None, kind: type[Settler] = Settler) -> None:
         self.app = make_app()
+        self.app.results_writer = None  # type: ignore[attr-defined]  # CelerySettler reads it
         self.source = RecordingSource()
         self.results = RecordingResults()
         self.app.use_results(self.results)  # type: ignore[arg-type]
@@ -68,7 +69,7 @@ class SettlerBench:
             StartedResults(self.app.tasks, self.results, "node@host"),  # type: ignore[arg-type]
         )
         errbacks = TimedCalls(None, 0.0, limits=False)  # type: ignore[arg-type]
-        self.settler = Settler(
+        self.settler = kind(
             links=LinkBuilder(self.app, self.results, clock=clock, errbacks=errbacks),  # type: ignore[arg-type]
             app=self.app,
             results=self.results,  # type: ignore[arg-type]

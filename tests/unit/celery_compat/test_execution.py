@@ -231,9 +231,8 @@ def test_repeatedly_crashing_task_fails_despite_reject_on_worker_lost(bench: Cel
     """Honouring the option would requeue the task forever."""
     bench.define(acks_late=True, reject_on_worker_lost=True)
     request = bench.receive()
-    around = SettlerBench()
+    around = SettlerBench(kind=CelerySettler)
     settler = around.settler
-    settler.__class__ = CelerySettler
     around.ledger.add(request)
     request.stage = Stage.FINISHED
     settler.settle(request, Rejected("3 processes have died", requeue=False, crashes=3))
