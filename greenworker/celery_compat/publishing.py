@@ -62,6 +62,7 @@ def install_producers(app: CeleryClient) -> None:
     amqp.create_task_message = partial(_create_message, amqp.create_task_message)
     BaseTask.retry = _noting_throw(BaseTask.retry)
     BaseTask.on_replace = _noting_replacement(BaseTask.on_replace)
+    BaseTask.replace = _noting_replacement(BaseTask.replace)  # for a class whose on_replace sends by itself
 
 
 def _noting_throw(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -81,14 +82,14 @@ def _noting_replacement(original: Callable[..., Any]) -> Callable[..., Any]:
     """A workflow that replaces a task begins with other ids, so its messages do not show that it is a successor."""
 
     @wraps(original)
-    def on_replace(self: Any, sig: Any) -> Any:
+    def noting(self: Any, *args: Any, **options: Any) -> Any:
         try:
-            return original(self, sig)
+            return original(self, *args, **options)
         except Ignore:
             _note_successor(self.request.id)
             raise
 
-    return on_replace
+    return noting
 
 
 def _note_successor(task_id: str | None) -> None:

@@ -71,7 +71,7 @@ class Recovery:
     messages are released without waiting for the lease to expire. Each early-acked task fails with WorkerLostError,
     unless it certainly never started, in which case its message is republished. A task that had succeeded only
     gets that error as its result, because an errback or a second run would undo or repeat its work. One
-    that had sent its retry is left to that.
+    that had sent its retry is not failed, because the retry carries its work on.
     """
 
     def __init__(self, worker: WorkController, executor: TaskExecutor, settler: Settler, replacer: Replacer) -> None:

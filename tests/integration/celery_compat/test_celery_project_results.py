@@ -176,7 +176,8 @@ def test_a_retry_is_sent_once_and_does_not_wait_for_a_run_that_goes_on(
 @pytest.mark.full
 @pytest.mark.parametrize("ini", [GREEN, {}], ids=["green", "default"])
 @pytest.mark.parametrize(
-    ("signum", "how"), [(signal.SIGQUIT, "retry"), *((signal.SIGKILL, how) for how in ("retry", "go on", "replace"))]
+    ("signum", "how"),
+    [(signal.SIGQUIT, "retry"), *((signal.SIGKILL, how) for how in ("retry", "go on", "replace", "own on_replace"))],
 )
 def test_a_task_that_has_sent_its_retry_does_not_fail_with_its_worker(
     tmp_path: Path, rabbitmq_url: str, redis_url: str, ini: Ini, *, signum: signal.Signals, how: str
