@@ -11,8 +11,8 @@ from greenworker.cli.terminal import Console, Group, Table, Text, multiline
 from greenworker.control.diagnosis.costs import BUSY_RUNS
 from greenworker.control.diagnosis.model import OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
 from greenworker.control.diagnosis.tasks import TaskSummary, not_examined
-from greenworker.execution.shared_state.hazards import EXAMINED_RUNS
 from greenworker.settings.named import GREEN, PROCESS
+from greenworker.watch.shared_state.hazards import EXAMINED_RUNS
 
 MAX_TASKS = 30  # rows
 FIGURES = ("Task", "Runs", "Failed", "Retried", "Caught", "Average")

@@ -8,7 +8,7 @@ from typing import Any
 from django.conf import global_settings, settings
 from django.utils.module_loading import import_string
 
-from greenworker.celery_compat.watched_runs import CeleryWatch
+from greenworker.watch.celery_runs import CeleryWatch
 from greenworker.watch.summary import WatchSummary, export
 
 _is_in_settings = settings.TEST_RUNNER.startswith(__name__)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from greenworker.celery_compat.watched_runs import CeleryWatch
+from greenworker.watch.celery_runs import CeleryWatch
 from greenworker.watch.summary import WatchSummary, export
 
 XDIST_KEY = "greenworker_shared_state"

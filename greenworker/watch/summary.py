@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
-from greenworker.celery_compat.watched_runs import CeleryWatch
-from greenworker.execution.shared_state.hazards import Hazard, Hazards
+from greenworker.watch.celery_runs import CeleryWatch
+from greenworker.watch.shared_state.hazards import Hazard, Hazards
 
 
 def export(watch: CeleryWatch) -> dict[str, Any]:

@@ -56,7 +56,6 @@ from greenworker.execution.middleware.release import worker_releases
 from greenworker.execution.middleware.start_context import StartContext
 from greenworker.execution.outcome import Requeued, Revoked, Succeeded
 from greenworker.execution.request import START, SUBMIT, Request
-from greenworker.execution.shared_state.examination import Examiner
 from greenworker.green import native
 from greenworker.green.backends import is_patched
 from greenworker.green.cpu_wait import CoreWait, cpu_wait
@@ -74,6 +73,7 @@ from greenworker.integrations.sqlalchemy.sessions import SessionUsers, track_use
 from greenworker.protocol.message import Limits, decode_task
 from greenworker.settings.baseline import has_native_pool
 from greenworker.signals import worker_process_init, worker_process_shutdown
+from greenworker.watch.shared_state.examination import Examiner
 from greenworker.worker.controller import WorkController, freeze_and_trim_memory
 from greenworker.worker.execution import ordered_middleware
 from greenworker.worker.process.signals import exit_forked_process

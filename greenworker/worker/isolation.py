@@ -30,13 +30,13 @@ from greenworker.execution.isolation.children.plan import IDLE_AUTO, plan_childr
 from greenworker.execution.isolation.modes import FOR_PREFORK, Modes, name_ini_lines
 from greenworker.execution.scheduling.stats import Statistics
 from greenworker.execution.scheduling.waits import CHILD, SLOT
-from greenworker.execution.shared_state.hazards import Hazard, is_cleared
-from greenworker.execution.shared_state.source import ProjectCode
 from greenworker.pool.base import Pool
 from greenworker.settings.baseline import Baseline, has_default_concurrency, has_fixed_concurrency, has_one_slot
 from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import GREEN, PROCESS
+from greenworker.watch.shared_state.hazards import Hazard, is_cleared
+from greenworker.watch.shared_state.source import ProjectCode
 from greenworker.worker.engine import Engine
 
 if TYPE_CHECKING:  # imported where they are used, because most workers with only green tasks need none of them

@@ -73,7 +73,7 @@ ROWS = (
         change="A project's task objects get wrappers, and each run reads back its own attributes.",
         reason="Celery relies on the process for time limits, and has one object for all runs.",
         loss="Limits interrupt Celery's own code, and runs overwrite each other's attributes",
-        code="celery_compat/tasks.py celery_compat/watched_runs.py execution/isolation/repairs/task_attributes.py",
+        code="celery_compat/tasks.py watch/celery_runs.py execution/isolation/repairs/task_attributes.py",
         tested=CELERY,
     ),
     Row(

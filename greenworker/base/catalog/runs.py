@@ -44,7 +44,7 @@ ROWS = (
         change="Forks, terminals and changes of the environment or the directory are noticed.",
         reason="They affect all tasks in a process.",
         loss="The doctor would propose such tasks for green threads",
-        code="green/fork_watch.py execution/isolation/advice/conflicts.py execution/shared_state/environment.py",
+        code="green/fork_watch.py execution/isolation/advice/conflicts.py watch/shared_state/environment.py",
         patches={"multiprocessing.process:BaseProcess": "start", "os": "chdir openpty putenv"},
     ),
     Row(
@@ -53,7 +53,7 @@ ROWS = (
         change="The examination recognizes locks, thread-locals and lazy objects by their names.",
         reason="Asking an object would run its code.",
         loss="It misses some shared state, or reports what is harmless",
-        code="execution/shared_state",
+        code="watch/shared_state",
         tested=DJANGO,
         optional_names={"django.utils.functional:LazyObject": "_wrapped", "os": "_Environ", "threading": "_RLock"},
         unchecked_names={"_thread": "_local"},

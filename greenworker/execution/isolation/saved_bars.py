@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 from greenworker.errors import SettingsError
 from greenworker.execution.isolation.modes import Modes, ini_lines, name_ini_lines
-from greenworker.execution.shared_state.hazards import LOCK, is_cleared
 from greenworker.settings.model import Settings
 from greenworker.settings.named import GREEN, PROCESS
 from greenworker.settings.state import state_directory
+from greenworker.watch.shared_state.hazards import LOCK, is_cleared
 
 logger = logging.getLogger(__name__)
 

@@ -158,7 +158,7 @@ ChildWorker._pause = long_pause
 @full
 def test_following_calls_is_outside_the_time_limits(own_scene):
     slow = """
-from greenworker.execution.shared_state.comparison import Comparison
+from greenworker.watch.shared_state.comparison import Comparison
 on_function = Comparison.on_function
 def slow_on_function(self, frame):
     if frame.f_code.co_name == "notify":

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from greenworker.execution.shared_state.hazards import Hazard, is_cleared
+from greenworker.watch.shared_state.hazards import Hazard, is_cleared
 from tests.support.celery_compat.celery_versions import install
 from tests.support.programs import load_program
 from tests.support.worker import REPOSITORY, environment

@@ -3,10 +3,10 @@
 import gc
 import sys
 
-from greenworker.execution.shared_state.rules import WatchedRun
-from greenworker.execution.shared_state.source import ProjectCode
-from greenworker.execution.shared_state.threads import ThreadFollower
-from greenworker.execution.shared_state.tracers import ThreadTracer, Watch
+from greenworker.watch.shared_state.rules import WatchedRun
+from greenworker.watch.shared_state.source import ProjectCode
+from greenworker.watch.shared_state.threads import ThreadFollower
+from greenworker.watch.shared_state.tracers import ThreadTracer, Watch
 
 
 class Garbage:

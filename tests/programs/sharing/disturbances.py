@@ -8,8 +8,8 @@ import pytest
 from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 
-from greenworker.celery_compat.watched_runs import CeleryWatch
-from greenworker.execution.shared_state.rules import Rules
+from greenworker.watch.celery_runs import CeleryWatch
+from greenworker.watch.shared_state.rules import Rules
 
 app = Celery()
 watch = CeleryWatch(in_tests=False)

@@ -5,8 +5,8 @@ import json
 import sys
 from pathlib import Path
 
-from greenworker.execution.shared_state.examination import Examiner
-from greenworker.execution.shared_state.source import ProjectCode
+from greenworker.watch.shared_state.examination import Examiner
+from greenworker.watch.shared_state.source import ProjectCode
 
 module = importlib.import_module(sys.argv[1])
 examiner = Examiner(ProjectCode([module.__name__]), cleared=["service.level", "compared.tokens"])

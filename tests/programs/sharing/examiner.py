@@ -10,8 +10,8 @@ import weakref
 
 import pytest
 
-from greenworker.execution.shared_state.examination import Examiner
-from greenworker.execution.shared_state.source import ProjectCode
+from greenworker.watch.shared_state.examination import Examiner
+from greenworker.watch.shared_state.source import ProjectCode
 
 
 class TimeLimitError(Exception):

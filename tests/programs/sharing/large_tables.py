@@ -5,8 +5,8 @@ import functools
 import time
 import tracemalloc
 
-from greenworker.execution.shared_state.examination import Examiner
-from greenworker.execution.shared_state.source import ProjectCode
+from greenworker.watch.shared_state.examination import Examiner
+from greenworker.watch.shared_state.source import ProjectCode
 
 ITEMS = 300_000  # a list of them takes 2.4 MB
 

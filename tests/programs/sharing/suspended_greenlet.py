@@ -3,8 +3,8 @@
 import greenlet
 import pytest
 
-from greenworker.execution.shared_state.examination import Examiner
-from greenworker.execution.shared_state.source import ProjectCode
+from greenworker.watch.shared_state.examination import Examiner
+from greenworker.watch.shared_state.source import ProjectCode
 
 
 def dispatch():

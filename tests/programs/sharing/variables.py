@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from celery import Celery
 
-from greenworker.celery_compat.watched_runs import CeleryWatch
+from greenworker.watch.celery_runs import CeleryWatch
 
 app = Celery()
 watch = CeleryWatch(in_tests=True)

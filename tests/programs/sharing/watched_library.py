@@ -5,10 +5,10 @@ from collections import Counter
 
 import pytest
 
-from greenworker.execution.shared_state import objects, variables
-from greenworker.execution.shared_state.rules import WatchedRun
-from greenworker.execution.shared_state.source import ProjectCode
-from greenworker.execution.shared_state.tracers import Watch
+from greenworker.watch.shared_state import objects, variables
+from greenworker.watch.shared_state.rules import WatchedRun
+from greenworker.watch.shared_state.source import ProjectCode
+from greenworker.watch.shared_state.tracers import Watch
 
 runs = []
 values_read = Counter()

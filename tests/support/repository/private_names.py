@@ -30,7 +30,7 @@ OF_OUR_OBJECTS = {
     *("self._owner._lease", "task._app", "template._modules"),
 }
 # The second has a table of its own, whose rows do nothing if their names have gone.
-TABLES = ("base/catalog/", "execution/shared_state/bookkeeping.py")
+TABLES = ("base/catalog/", "watch/shared_state/bookkeeping.py")
 
 
 @functools.cache

@@ -21,6 +21,7 @@ COMMITS = {
     "0.9.0": "2bcbfaab",
     "0.10.0": "bb15c987",
     "0.11.0": "7eb9b22c",
+    "0.12.0": "8154c431",
 }
 RELEASES = tuple(COMMITS)  # oldest first
 

@@ -4,9 +4,9 @@ import signal
 
 import pytest
 
-from greenworker.execution.shared_state.source import ProjectCode
-from greenworker.execution.shared_state.tracers import Watch
 from greenworker.integrations.calls.observer import guarded
+from greenworker.watch.shared_state.source import ProjectCode
+from greenworker.watch.shared_state.tracers import Watch
 
 
 def test_an_observer_swallows_its_own_error_but_not_that_of_a_handler() -> None:

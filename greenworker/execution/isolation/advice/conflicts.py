@@ -21,10 +21,10 @@ from typing import Any
 
 from greenworker.base.clock import Timer
 from greenworker.execution.request import current_request
-from greenworker.execution.shared_state.hazards import NO_LINE, OVERLAPPING, TURNS, Hazard, Hazards, locate_frame
-from greenworker.execution.shared_state.source import ACCEPTING_COMMENT, ProjectCode
 from greenworker.green.aio.turns import Turns
 from greenworker.pool.base import Run
+from greenworker.watch.shared_state.hazards import NO_LINE, OVERLAPPING, TURNS, Hazard, Hazards, locate_frame
+from greenworker.watch.shared_state.source import ACCEPTING_COMMENT, ProjectCode
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from greenworker.execution.isolation.children.process import ChildProcess
 from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Retried
 from greenworker.execution.request import Request
-from greenworker.execution.shared_state.hazards import EXAMINED_RUNS, Hazard
+from greenworker.watch.shared_state.hazards import EXAMINED_RUNS, Hazard
 
 MEASURED_RUNS = 9
 MIN_WARM_RUNS = 2  # before short runs count as computing; first runs also import

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from greenworker.execution.shared_state.history import TaskHistory
-from greenworker.execution.shared_state.own_connections import has_failing_pool, has_pool
+from greenworker.watch.shared_state.history import TaskHistory
+from greenworker.watch.shared_state.own_connections import has_failing_pool, has_pool
 
 # Libraries that cannot run in a monkey-patched process, by a module that each use of them enters. Their import must
 # not enter it: httpx imports trio during its first call, if that is installed.

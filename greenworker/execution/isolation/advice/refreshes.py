@@ -15,9 +15,9 @@ from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from greenworker.execution.isolation.advice.task_code import named_globals, names_in, reachable_functions
-from greenworker.execution.shared_state import objects
-from greenworker.execution.shared_state.sites import CHANGING_CALLS, may_change_state
-from greenworker.execution.shared_state.source import ProjectCode
+from greenworker.watch.shared_state import objects
+from greenworker.watch.shared_state.sites import CHANGING_CALLS, may_change_state
+from greenworker.watch.shared_state.source import ProjectCode
 
 LOOKUPS = ("LOAD_ATTR", "LOAD_METHOD")
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from greenworker.execution.isolation.advice.refreshes import find_refreshes
 from greenworker.execution.isolation.advice.task_code import process_use
 from greenworker.execution.isolation.repairs.resets import reset_attributes
-from greenworker.execution.shared_state.self_check import (
+from greenworker.watch.shared_state.self_check import (
     SAMPLE_MODULE,
     SHARING_CHECKS,
     ReaderCheck,

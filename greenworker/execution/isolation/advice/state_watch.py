@@ -1,4 +1,4 @@
-"""Runs the watch for shared state on green runs. Children use ``execution/shared_state/examination``."""
+"""Runs the watch for shared state on green runs. Children use ``watch/shared_state/examination``."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from functools import partial
 from greenworker.base.current import running_request
 from greenworker.execution.middleware.base import Hook, Middleware
 from greenworker.execution.request import Request
-from greenworker.execution.shared_state.hazards import Hazard
-from greenworker.execution.shared_state.rules import WatchedRun
-from greenworker.execution.shared_state.sessions import check_session
-from greenworker.execution.shared_state.source import ProjectCode
-from greenworker.execution.shared_state.tracers import MONITORING, Watch, thread_waits
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers
+from greenworker.watch.shared_state.hazards import Hazard
+from greenworker.watch.shared_state.rules import WatchedRun
+from greenworker.watch.shared_state.sessions import check_session
+from greenworker.watch.shared_state.source import ProjectCode
+from greenworker.watch.shared_state.tracers import MONITORING, Watch, thread_waits
 
 logger = logging.getLogger(__name__)
 

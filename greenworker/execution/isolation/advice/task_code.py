@@ -16,7 +16,7 @@ from contextlib import suppress
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from greenworker.execution.shared_state.source import ProjectCode
+from greenworker.watch.shared_state.source import ProjectCode
 
 _POOLS = ("Pool", "Process", "Manager")
 # A library, and the names in it that start processes

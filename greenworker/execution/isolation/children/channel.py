@@ -22,9 +22,9 @@ from typing import Any, NamedTuple
 
 from greenworker.base.stopwatch import Breakdown
 from greenworker.execution.outcome import Outcome
-from greenworker.execution.shared_state.hazards import Hazard
 from greenworker.protocol.display import RemoteValue, bounded_repr, safe_str
 from greenworker.protocol.message import Envelope, TaskMessage
+from greenworker.watch.shared_state.hazards import Hazard
 
 INTERRUPT_SIGNAL = signal.SIGRTMAX - 2  # not SIGUSR1 or SIGUSR2, for which tasks install their own handlers
 LENGTH = struct.Struct("Q")

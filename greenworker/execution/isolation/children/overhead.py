@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 
 MAX_CPU_TIME = (
-    1.0  # seconds; for the most calls that ``execution/shared_state/examination`` follows, at 2 microseconds each
+    1.0  # seconds; for the most calls that ``watch/shared_state/examination`` follows, at 2 microseconds each
 )
 MAX_OVERHEAD = 20.0  # seconds; a starved child can take minutes to get that CPU time, and a limit must still stop it
 

@@ -18,7 +18,7 @@ from greenworker.execution.isolation.advice.examinations import (
 from greenworker.execution.isolation.children.channel import Examined, Usage
 from greenworker.execution.isolation.children.process import ChildProcess
 from greenworker.execution.outcome import Failed, Succeeded
-from greenworker.execution.shared_state.hazards import EXAMINED_RUNS
+from greenworker.watch.shared_state.hazards import EXAMINED_RUNS
 
 WAITS, COMPUTES = Usage(0.2, 0.01), Usage(0.2, 0.2)
 SUCCESS, FAILURE = Succeeded(None), Failed(KeyError(), "")

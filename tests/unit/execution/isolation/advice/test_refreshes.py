@@ -6,7 +6,7 @@ from types import ModuleType, SimpleNamespace
 import pytest
 
 from greenworker.execution.isolation.advice.refreshes import find_refreshes
-from greenworker.execution.shared_state.source import ProjectCode
+from greenworker.watch.shared_state.source import ProjectCode
 
 PRICES = """
 import threading, types

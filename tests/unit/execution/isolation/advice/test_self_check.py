@@ -6,10 +6,10 @@ import platform
 
 import pytest
 
-from greenworker.celery_compat.watched_runs import CeleryWatch
 from greenworker.execution.isolation.advice.self_check import check_readers
-from greenworker.execution.shared_state import sites, variables
-from greenworker.execution.shared_state.history import assigned_attributes
+from greenworker.watch.celery_runs import CeleryWatch
+from greenworker.watch.shared_state import sites, variables
+from greenworker.watch.shared_state.history import assigned_attributes
 from greenworker.watch.summary import WatchSummary, export
 
 

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterable
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from greenworker.execution.shared_state.history import TaskHistory
-from greenworker.execution.shared_state.sites import ASSIGN, SAVE, ParsedFunction, may_change_state
-from greenworker.execution.shared_state.source import FunctionSource, ProjectCode
-from greenworker.execution.shared_state.variables import read_variable
+from greenworker.watch.shared_state.history import TaskHistory
+from greenworker.watch.shared_state.sites import ASSIGN, SAVE, ParsedFunction, may_change_state
+from greenworker.watch.shared_state.source import FunctionSource, ProjectCode
+from greenworker.watch.shared_state.variables import read_variable
 
 SAMPLE_MODULE = "sample"
 # ``may_change_state`` has to notice each of these.

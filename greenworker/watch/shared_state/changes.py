@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from greenworker.execution.shared_state import objects
-from greenworker.execution.shared_state.contents import ATTRIBUTES, ITEMS, MAX_ITEMS, SEQUENCE, ContentReader, is_large
-from greenworker.execution.shared_state.objects import MISSING
+from greenworker.watch.shared_state import objects
+from greenworker.watch.shared_state.contents import ATTRIBUTES, ITEMS, MAX_ITEMS, SEQUENCE, ContentReader, is_large
+from greenworker.watch.shared_state.objects import MISSING
 
 # Values of these types are immutable, and safe to keep and to compare.
 SCALAR_TYPE_IDS = objects.PLAIN_TYPE_IDS | {id(types.NoneType), id(datetime.datetime), id(datetime.timedelta)}

@@ -10,18 +10,18 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from greenworker.base.current import current_run
-from greenworker.execution.shared_state.calls import follow_calls
-from greenworker.execution.shared_state.comparison import Comparison, Suspicion
-from greenworker.execution.shared_state.environment import EnvironmentWatch
-from greenworker.execution.shared_state.hazards import Hazard, Hazards, is_cleared
-from greenworker.execution.shared_state.history import TaskHistory
-from greenworker.execution.shared_state.own_connections import is_direct_connection
-from greenworker.execution.shared_state.resumed_greenlets import preparing_resumed_greenlets
-from greenworker.execution.shared_state.rules import WatchedRun
-from greenworker.execution.shared_state.sessions import check_session
-from greenworker.execution.shared_state.source import ProjectCode
-from greenworker.execution.shared_state.threads import following_threads
-from greenworker.execution.shared_state.tracers import OUR_BUGS, Watch, thread_waits
+from greenworker.watch.shared_state.calls import follow_calls
+from greenworker.watch.shared_state.comparison import Comparison, Suspicion
+from greenworker.watch.shared_state.environment import EnvironmentWatch
+from greenworker.watch.shared_state.hazards import Hazard, Hazards, is_cleared
+from greenworker.watch.shared_state.history import TaskHistory
+from greenworker.watch.shared_state.own_connections import is_direct_connection
+from greenworker.watch.shared_state.resumed_greenlets import preparing_resumed_greenlets
+from greenworker.watch.shared_state.rules import WatchedRun
+from greenworker.watch.shared_state.sessions import check_session
+from greenworker.watch.shared_state.source import ProjectCode
+from greenworker.watch.shared_state.threads import following_threads
+from greenworker.watch.shared_state.tracers import OUR_BUGS, Watch, thread_waits
 
 # This many calls are followed in one run, at about 2 microseconds each.
 MAX_CALLS = 200_000

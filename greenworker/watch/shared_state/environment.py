@@ -10,9 +10,9 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from greenworker.execution.shared_state.hazards import OVERWRITTEN, Hazard, locate_frame
-from greenworker.execution.shared_state.rules import WatchedRun
-from greenworker.execution.shared_state.source import ProjectCode, is_at_accepted_line
+from greenworker.watch.shared_state.hazards import OVERWRITTEN, Hazard, locate_frame
+from greenworker.watch.shared_state.rules import WatchedRun
+from greenworker.watch.shared_state.source import ProjectCode, is_at_accepted_line
 
 MAX_NAMES = 1_000  # A task may set a variable with a new name in each run.
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 import re
 from types import FrameType
 
-from greenworker.execution.shared_state import objects
-from greenworker.execution.shared_state.variables import read_variable
+from greenworker.watch.shared_state import objects
+from greenworker.watch.shared_state.variables import read_variable
 
 CLOSE_METHOD = "Connection.close"  # A Session calls this too, at the end of each transaction.
 SQLALCHEMY_METHODS = frozenset({"DefaultDialect.do_execute", "DefaultDialect.do_execute_no_params", CLOSE_METHOD})

@@ -30,8 +30,8 @@ from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
 from greenworker.base.units import DAY
-from greenworker.execution.shared_state import objects
-from greenworker.execution.shared_state.hazards import (
+from greenworker.watch.shared_state import objects
+from greenworker.watch.shared_state.hazards import (
     FILLED,
     OVERLAPPING,
     OVERWRITTEN,
@@ -40,8 +40,8 @@ from greenworker.execution.shared_state.hazards import (
     Hazard,
     locate,
 )
-from greenworker.execution.shared_state.objects import MISSING, UNKNOWN, Reached, is_same, resolve
-from greenworker.execution.shared_state.sites import (
+from greenworker.watch.shared_state.objects import MISSING, UNKNOWN, Reached, is_same, resolve
+from greenworker.watch.shared_state.sites import (
     ASSIGN,
     ASSIGN_IF_DIFFERENT,
     EMPTY,
@@ -50,7 +50,7 @@ from greenworker.execution.shared_state.sites import (
     ParsedFunction,
     Site,
 )
-from greenworker.execution.shared_state.source import ProjectCode, module_of
+from greenworker.watch.shared_state.source import ProjectCode, module_of
 
 # A place is identified by the id of its holder, and the attribute or key. The key None stands for a whole container.
 Place = tuple[int, Any]

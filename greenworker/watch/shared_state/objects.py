@@ -14,9 +14,9 @@ from contextlib import suppress
 from types import FrameType, GetSetDescriptorType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple
 
-from greenworker.execution.shared_state.bookkeeping import Scope, is_bookkeeping
-from greenworker.execution.shared_state.sites import ParsedFunction
-from greenworker.execution.shared_state.variables import read_variable
+from greenworker.watch.shared_state.bookkeeping import Scope, is_bookkeeping
+from greenworker.watch.shared_state.sites import ParsedFunction
+from greenworker.watch.shared_state.variables import read_variable
 
 MISSING: Any = object()  # stands for a value that does not exist, or that cannot be read safely
 PLAIN_TYPE_IDS = frozenset(map(id, (str, bytes, int, float, bool)))

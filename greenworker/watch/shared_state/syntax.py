@@ -7,7 +7,7 @@ import re
 import warnings
 from collections.abc import Iterator
 
-from greenworker.execution.shared_state.source import FunctionSource
+from greenworker.watch.shared_state.source import FunctionSource
 
 NONE_NODE = ast.Constant(None)
 LOOKUP_NODES = (ast.Name, ast.Attribute, ast.Subscript)  # ``a``, ``a.b`` and ``a[b]``

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any
 
-from greenworker.execution.shared_state.returned_connections import SQLALCHEMY_METHODS
-from greenworker.execution.shared_state.variables import read_variable
+from greenworker.watch.shared_state.returned_connections import SQLALCHEMY_METHODS
+from greenworker.watch.shared_state.variables import read_variable
 
 MAX_REPORTS_PER_NAME = 2_000  # A loop may read or write without end.
 

@@ -26,17 +26,17 @@ from contextlib import AbstractContextManager
 from types import FrameType, ModuleType
 from typing import Any, NamedTuple
 
-from greenworker.execution.shared_state import objects, resources
-from greenworker.execution.shared_state.bookkeeping import Scope, is_bookkeeping
-from greenworker.execution.shared_state.calls import (
+from greenworker.watch.shared_state import objects, resources
+from greenworker.watch.shared_state.bookkeeping import Scope, is_bookkeeping
+from greenworker.watch.shared_state.calls import (
     BLOCKING_FUNCTIONS,
     CACHE_METHODS,
     PROCESS_WIDE_SETTERS,
     RESETTING_METHODS,
 )
-from greenworker.execution.shared_state.changes import Change, Holder, Route
-from greenworker.execution.shared_state.contents import WRAPPED
-from greenworker.execution.shared_state.hazards import (
+from greenworker.watch.shared_state.changes import Change, Holder, Route
+from greenworker.watch.shared_state.contents import WRAPPED
+from greenworker.watch.shared_state.hazards import (
     CACHE_LOCK,
     CHANGED,
     CONNECTION,
@@ -50,14 +50,14 @@ from greenworker.execution.shared_state.hazards import (
     locate_definition,
     locate_frame,
 )
-from greenworker.execution.shared_state.history import TaskHistory
-from greenworker.execution.shared_state.judgement import judge
-from greenworker.execution.shared_state.returned_connections import SQLALCHEMY_METHODS, ReturnedConnections
-from greenworker.execution.shared_state.rules import Rules
-from greenworker.execution.shared_state.snapshot import Snapshot
-from greenworker.execution.shared_state.source import ACCEPTING_COMMENT, is_at_accepted_line, module_of, package_of
-from greenworker.execution.shared_state.variables import read_variable
-from greenworker.execution.shared_state.writers import process_wide_calls
+from greenworker.watch.shared_state.history import TaskHistory
+from greenworker.watch.shared_state.judgement import judge
+from greenworker.watch.shared_state.returned_connections import SQLALCHEMY_METHODS, ReturnedConnections
+from greenworker.watch.shared_state.rules import Rules
+from greenworker.watch.shared_state.snapshot import Snapshot
+from greenworker.watch.shared_state.source import ACCEPTING_COMMENT, is_at_accepted_line, module_of, package_of
+from greenworker.watch.shared_state.variables import read_variable
+from greenworker.watch.shared_state.writers import process_wide_calls
 
 # A snapshot has one walk from the project's modules, and one from those of libraries. These numbers bound their cost.
 PROJECT_DEPTH = 8  # steps from a module

@@ -13,11 +13,11 @@ from functools import lru_cache
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
-from greenworker.execution.shared_state.changes import Route
-from greenworker.execution.shared_state.contents import ATTRIBUTES
-from greenworker.execution.shared_state.hazards import SourceLine, locate
-from greenworker.execution.shared_state.source import ProjectCode, module_of
-from greenworker.execution.shared_state.writers import Writer, writers_in
+from greenworker.watch.shared_state.changes import Route
+from greenworker.watch.shared_state.contents import ATTRIBUTES
+from greenworker.watch.shared_state.hazards import SourceLine, locate
+from greenworker.watch.shared_state.source import ProjectCode, module_of
+from greenworker.watch.shared_state.writers import Writer, writers_in
 
 MAX_FUNCTIONS = 20_000  # A project may compile new code for each run.
 HIDDEN_KEY = "[...]"  # replaces a key that could be a customer's data

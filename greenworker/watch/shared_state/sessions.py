@@ -6,9 +6,9 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from greenworker.execution.shared_state import objects
-from greenworker.execution.shared_state.hazards import SESSION, Hazard, locate_frame
-from greenworker.execution.shared_state.source import ProjectCode, is_at_accepted_line
+from greenworker.watch.shared_state import objects
+from greenworker.watch.shared_state.hazards import SESSION, Hazard, locate_frame
+from greenworker.watch.shared_state.source import ProjectCode, is_at_accepted_line
 
 
 def check_session(project: ProjectCode, session: Any, task: str, report: Callable[[Hazard], object]) -> None:

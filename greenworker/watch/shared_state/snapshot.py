@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from greenworker.execution.shared_state import objects
-from greenworker.execution.shared_state.bookkeeping import Scope, is_bookkeeping
-from greenworker.execution.shared_state.changes import SCALAR_TYPE_IDS, Holder, Route, SeenContents, safe_key
-from greenworker.execution.shared_state.contents import (
+from greenworker.watch.shared_state import objects
+from greenworker.watch.shared_state.bookkeeping import Scope, is_bookkeeping
+from greenworker.watch.shared_state.changes import SCALAR_TYPE_IDS, Holder, Route, SeenContents, safe_key
+from greenworker.watch.shared_state.contents import (
     ATTRIBUTES,
     MAX_ITEMS,
     WRAPPED,
@@ -27,7 +27,7 @@ from greenworker.execution.shared_state.contents import (
     is_large,
     readers_for,
 )
-from greenworker.execution.shared_state.source import package_of
+from greenworker.watch.shared_state.source import package_of
 
 COST_OF_OBJECT = 10  # Each object counts as this many values, besides those that it holds.
 

@@ -13,13 +13,13 @@ import time
 from collections.abc import Callable
 
 from greenworker.base.units import DAY
-from greenworker.execution.shared_state.bookkeeping import Scope, is_bookkeeping
-from greenworker.execution.shared_state.changes import Change, ObjectId, Route
-from greenworker.execution.shared_state.contents import ATTRIBUTES
-from greenworker.execution.shared_state.hazards import CHANGED, NO_LINE, Hazard
-from greenworker.execution.shared_state.history import HIDDEN_KEY, TaskHistory
-from greenworker.execution.shared_state.objects import MISSING, TASK_CLASS, class_name, is_same
-from greenworker.execution.shared_state.writers import ASSIGNMENT, BORROW, Writer
+from greenworker.watch.shared_state.bookkeeping import Scope, is_bookkeeping
+from greenworker.watch.shared_state.changes import Change, ObjectId, Route
+from greenworker.watch.shared_state.contents import ATTRIBUTES
+from greenworker.watch.shared_state.hazards import CHANGED, NO_LINE, Hazard
+from greenworker.watch.shared_state.history import HIDDEN_KEY, TaskHistory
+from greenworker.watch.shared_state.objects import MISSING, TASK_CLASS, class_name, is_same
+from greenworker.watch.shared_state.writers import ASSIGNMENT, BORROW, Writer
 
 FLOAT_AND_TIME_TYPES = (float, datetime.datetime, datetime.timedelta)
 

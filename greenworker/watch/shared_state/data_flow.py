@@ -15,7 +15,7 @@ import ast
 from collections import defaultdict
 from types import CodeType
 
-from greenworker.execution.shared_state.syntax import LOOKUP_NODES, as_lookup, assignments, variables_in
+from greenworker.watch.shared_state.syntax import LOOKUP_NODES, as_lookup, assignments, variables_in
 
 
 class DataFlow:

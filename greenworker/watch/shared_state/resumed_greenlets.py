@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
 
-from greenworker.execution.shared_state.tracers import MONITORING
 from greenworker.green.switches import switches
+from greenworker.watch.shared_state.tracers import MONITORING
 
 
 @contextmanager

@@ -14,13 +14,13 @@ from typing import Any
 from celery import Task, signals
 
 from greenworker.base.current import current_run
-from greenworker.execution.shared_state.examination import ComparedRun
-from greenworker.execution.shared_state.hazards import Hazard, Hazards
-from greenworker.execution.shared_state.history import TaskHistory
-from greenworker.execution.shared_state.rules import WatchedRun
-from greenworker.execution.shared_state.self_check import SHARING_CHECKS, first_failure
-from greenworker.execution.shared_state.source import ProjectCode
-from greenworker.execution.shared_state.tracers import FIRST_RUNS, MONITORING, Watch, thread_waits
+from greenworker.watch.shared_state.examination import ComparedRun
+from greenworker.watch.shared_state.hazards import Hazard, Hazards
+from greenworker.watch.shared_state.history import TaskHistory
+from greenworker.watch.shared_state.rules import WatchedRun
+from greenworker.watch.shared_state.self_check import SHARING_CHECKS, first_failure
+from greenworker.watch.shared_state.source import ProjectCode
+from greenworker.watch.shared_state.tracers import FIRST_RUNS, MONITORING, Watch, thread_waits
 
 logger = logging.getLogger(__name__)
 

@@ -18,9 +18,9 @@ from opcode import opmap
 from types import CodeType
 from typing import NamedTuple
 
-from greenworker.execution.shared_state.data_flow import DataFlow
-from greenworker.execution.shared_state.source import FunctionSource
-from greenworker.execution.shared_state.syntax import (
+from greenworker.watch.shared_state.data_flow import DataFlow
+from greenworker.watch.shared_state.source import FunctionSource
+from greenworker.watch.shared_state.syntax import (
     LOOKUP_NODES,
     NONE_NODE,
     as_lookup,

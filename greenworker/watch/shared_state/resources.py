@@ -14,8 +14,8 @@ from collections.abc import Iterable
 from types import FrameType
 from typing import Any
 
-from greenworker.execution.shared_state import objects
-from greenworker.execution.shared_state.changes import Holder
+from greenworker.watch.shared_state import objects
+from greenworker.watch.shared_state.changes import Holder
 
 CONNECTION_CLASS = re.compile(
     r"_socket\.socket|sqlalchemy\.(Session|Connection)|pycurl\.Curl|asyncio\.AbstractEventLoop"

@@ -12,9 +12,9 @@ from functools import lru_cache
 from types import CodeType
 from typing import NamedTuple
 
-from greenworker.execution.shared_state.sites import CHANGING_CALLS, ParsedFunction
-from greenworker.execution.shared_state.source import ACCEPTING_COMMENT, source_of
-from greenworker.execution.shared_state.syntax import (
+from greenworker.watch.shared_state.sites import CHANGING_CALLS, ParsedFunction
+from greenworker.watch.shared_state.source import ACCEPTING_COMMENT, source_of
+from greenworker.watch.shared_state.syntax import (
     assignments,
     lines_of,
     parse,

@@ -15,8 +15,8 @@ from contextvars import ContextVar
 from types import FrameType, SimpleNamespace
 from typing import Any
 
-from greenworker.execution.shared_state.source import module_of
 from greenworker.green.backends import is_patched
+from greenworker.watch.shared_state.source import module_of
 
 MAX_CALLS = 200_000  # in all threads of a run together
 # This tells the run's threads from others, such as those of a metrics server. It works because in a child process,

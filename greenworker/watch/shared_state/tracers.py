@@ -23,9 +23,9 @@ from types import CodeType, FrameType
 from typing import Any
 
 from greenworker.base.signal_errors import is_from_signal_handler
-from greenworker.execution.shared_state.rules import Rules, WatchedRun
-from greenworker.execution.shared_state.sites import ParsedFunction, may_change_state
-from greenworker.execution.shared_state.source import ProjectCode, source_of
+from greenworker.watch.shared_state.rules import Rules, WatchedRun
+from greenworker.watch.shared_state.sites import ParsedFunction, may_change_state
+from greenworker.watch.shared_state.source import ProjectCode, source_of
 
 logger = logging.getLogger(__name__)
 

@@ -25,7 +25,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from greenworker.base.frozen import DICTS, FROZEN_DICTS
-from greenworker.execution.shared_state import objects
+from greenworker.watch.shared_state import objects
 
 MAX_ITEMS = 2_000  # A larger container is a table or a cache, and is not compared.
 MAX_BYTES = 100_000  # Only the start of a StringIO or BytesIO is compared.

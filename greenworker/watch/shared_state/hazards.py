@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from types import CodeType, FrameType, FunctionType
 from typing import NamedTuple
 
-from greenworker.execution.shared_state.source import module_of, source_of
+from greenworker.watch.shared_state.source import module_of, source_of
 
 EXAMINED_RUNS = 5  # An examination is complete after this many successful runs.
 MAX_PER_TASK = 10  # A task may change a place with a new name in each run.

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from types import FrameType
 from typing import Any
 
-from greenworker.execution.shared_state import objects
-from greenworker.execution.shared_state.source import ProjectCode, module_of, package_of
+from greenworker.watch.shared_state import objects
+from greenworker.watch.shared_state.source import ProjectCode, module_of, package_of
 
 SERVER_CONNECTION = re.compile(r"(psycopg2?|MySQLdb|pymysql|mysql|pg8000)\.\w*connection", re.IGNORECASE)
 LIMITED_BY_WORKER = frozenset({"django", "sqlalchemy", "greenworker"})  # these packages make the call for the project
