@@ -29,7 +29,7 @@ class UnboundOptions(TypedDict, total=False):
     Times are in seconds. ``rate_limit`` is "10/s", "100/m", "1000/h", or a number per second.
 
     See broker/limits/notation.py for the syntax of ``max_running`` and ``unique``. Both scopes are "worker" or
-    "cluster". ``isolation`` is "auto", "green" or "process".
+    "cluster". ``isolation`` is "green" or "process".
     """
 
     name: str

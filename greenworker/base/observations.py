@@ -5,7 +5,6 @@ A child process sends each observation to its worker. A host is ``name:port``. N
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -14,10 +13,7 @@ from greenworker.base.current import current_run
 BROKEN_RESPONSE = "broken response"
 CONNECTION_REFUSED = "connection refused"
 TOO_MANY_REQUESTS = "HTTP 429"
-SSH_PREFIX = "ssh://"
-LOCK_PREFIX = "Redis lock "
 RATE_LIMITS = frozenset({TOO_MANY_REQUESTS, "HTTP 403"})  # a 403 is a refusal only if its headers show a rate limit
-ACCOUNT_SALT = os.urandom(16)  # made here, before the fork server starts, so that child processes have the same
 
 
 class CallStarted(NamedTuple):
@@ -29,21 +25,17 @@ class CallStarted(NamedTuple):
 
 
 class CallEnded(NamedTuple):
-    """A call has ended. ``refusal`` is empty, or a text such as "HTTP 503". ``retry_after`` is in seconds.
+    """A call has ended. ``refusal`` is empty, or a text such as "HTTP 503".
 
-    ``account`` is a salted 64-bit hash of the request's credential, or 0 if it had none. ``is_error`` marks a status of
-    500 or more that is no refusal. The body of an answer that ``is_streamed`` is still being produced. A call that
-    ``has_body`` has only been answered: it lasts until its BodyEnded, or else until the end of the run.
+    ``is_error`` marks a status of 500 or more that is no refusal. A call that ``has_body`` has only been answered: it
+    lasts until its BodyEnded, or else until the end of the run.
 
     ``failure`` says why a call has got no answer, if that is the host's fault and no refusal: see ``host_failures``.
     """
 
     number: int
     refusal: str = ""
-    retry_after: float | None = None
-    account: int = 0
     is_error: bool = False
-    is_streamed: bool = False
     is_client_error: bool = False  # such as a revoked key or a deleted webhook, which no load causes
     has_body: bool = False
     failure: str = ""
@@ -65,28 +57,6 @@ class BodyEnded(NamedTuple):
 
     number: int
     refusal: str = ""
-
-
-class MailTime(NamedTuple):
-    """The run has spent ``seconds`` in smtplib."""
-
-    host: str
-    seconds: float
-
-
-class SshLogin(NamedTuple):
-    """The run begins to log in to ``host``, which starts with SSH_PREFIX."""
-
-    host: str
-
-
-class LockTime(NamedTuple):
-    """The run has ``waited`` for a lock, or has ``held`` it, for so many seconds. ``lock`` starts with LOCK_PREFIX."""
-
-    lock: str
-    waited: float
-    held: float
-    timeout: float  # of the wait
 
 
 class Swallowed(NamedTuple):
@@ -113,7 +83,7 @@ class ResultAwaited(NamedTuple):
 
 
 CallObservation = Connecting | CallStarted | CallEnded | BodyEnded
-Observation = CallObservation | MailTime | SshLogin | LockTime | Swallowed | Caught | ReceiverFailed | ResultAwaited
+Observation = CallObservation | Swallowed | Caught | ReceiverFailed | ResultAwaited
 Report = Callable[[Observation], None]
 
 

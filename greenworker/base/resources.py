@@ -106,20 +106,6 @@ def memory_limits(groups: Path = GROUPS, root: Path = ROOT) -> Iterator[int]:
             yield int(inherited)
 
 
-def limited_cgroup_statistics(groups: Path = GROUPS, root: Path = ROOT) -> Path | None:
-    """Return the memory.stat of this process's own cgroup, or None if no memory limit applies to it."""
-    physical = os.sysconf("SC_PHYS_PAGES") * _PAGE_BYTES
-    if min(memory_limits(groups, root), default=physical) >= physical:
-        return None
-    files = (directory / "memory.stat" for directory in _directories("memory", groups, root))
-    return next((file for file in files if "shmem" in _statistics(file)), None)
-
-
-def tmpfs_bytes(statistics: Path) -> int:
-    """Return the bytes of a cgroup's files in tmpfs and of its shared memory, which the kernel cannot drop."""
-    return int(_statistics(statistics).get("shmem", 0))
-
-
 def _statistics(file: Path) -> dict[str, str]:
     return {words[0]: words[-1] for words in map(str.split, _read(file).splitlines())}
 

@@ -1,4 +1,4 @@
-"""Measures the memory of a process with all its descendants, cheaply enough to do so ten times a second."""
+"""Measures the memory of a process with all its descendants, cheaply enough to do so twice a second."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from greenworker.base.resources import anonymous_bytes, child_pids, resident_bytes, tmpfs_bytes
+from greenworker.base.resources import anonymous_bytes, child_pids, resident_bytes
 
 SHARING_INTERVAL = 5.0  # seconds for which a process's shared pages are not counted again, since that reads every page
 
@@ -16,10 +16,7 @@ SHARING_INTERVAL = 5.0  # seconds for which a process's shared pages are not cou
 class TreeMemory:
     """Counts anonymous and shared memory, but not the page cache. A page that forked processes share counts once."""
 
-    def __init__(self, root: int, cgroup_statistics: Path | None = None) -> None:
-        """With ``cgroup_statistics``, count all of that cgroup's shared memory, which includes its files in tmpfs."""
-        self._cgroup_statistics = cgroup_statistics
-        self._fields = ("Pss_Anon:",) if cgroup_statistics else ("Pss_Anon:", "Pss_Shmem:")
+    def __init__(self, root: int) -> None:
         self._root = root
         self._corrections: dict[int, tuple[float, int]] = {}  # by process: when it was measured, and bytes to add
 
@@ -48,12 +45,12 @@ class TreeMemory:
         # A new process may be a fork that shares all of its parent's pages for a moment, until it executes a program.
         has_new = len(known) < len(pids)
         oldest = None if has_new else min(known, key=known.__getitem__)
-        total = tmpfs_bytes(self._cgroup_statistics) if self._cgroup_statistics else 0
+        total = 0
         for pid in pids:
             if pid not in known and before:
                 known[pid] = 0.0, _correction(pid, "Private_Dirty:")
             elif pid not in known or not known[pid][0] or (pid == oldest and now > known[pid][0] + SHARING_INTERVAL):
-                known[pid] = now, _correction(pid, *self._fields)
+                known[pid] = now, _correction(pid, "Pss_Anon:", "Pss_Shmem:")
             with suppress(OSError):  # it has exited
                 total += max(0, anonymous_bytes(pid) + known[pid][1])
         return total

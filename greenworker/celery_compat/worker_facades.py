@@ -217,7 +217,7 @@ class QosFacade(Facade):
         """Set the prefetch count and return it. 0, which is unlimited in Celery, means the maximum."""
         prefetch = self._consumer.prefetch
         prefetch.adjustment = min(pcount or PREFETCH_COUNT_MAX, PREFETCH_COUNT_MAX) - prefetch.base
-        prefetch.is_fixed = not self._consumer.parts.settings.worker.has_auto_concurrency  # like a multiplier
+        prefetch.is_fixed = True  # like a multiplier
         self._consumer.wake()
         return self.value
 

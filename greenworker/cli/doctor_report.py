@@ -10,15 +10,15 @@ from collections.abc import Sequence
 from greenworker.cli.terminal import Console, Group, Table, Text, multiline
 from greenworker.control.diagnosis.costs import BUSY_RUNS
 from greenworker.control.diagnosis.model import OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
-from greenworker.control.diagnosis.tasks import TaskSummary, not_examined
-from greenworker.settings.named import GREEN, PROCESS
-from greenworker.watch.shared_state.hazards import EXAMINED_RUNS
+from greenworker.control.diagnosis.tasks import TaskSummary
 
 MAX_TASKS = 30  # rows
 FIGURES = ("Task", "Runs", "Failed", "Retried", "Caught", "Average")
 JUDGEMENT = ("Behavior", "Isolation", "Suits")
-LEGEND = "Runs: started so far. Caught: succeeded despite an error. Suits: the isolation setting that fits the task."
-MAX_NOT_RUN = 12
+LEGEND = (
+    "Runs: started so far. Caught: succeeded despite an error. Suits: the isolation that fits how it spends its time. "
+    "Only you can say whether it is safe in green threads."
+)
 MAX_EXPLAINED = 5
 STYLES = {OK: "green", UNKNOWN: "dim", WARNING: "yellow", PROBLEM: "bold red"}
 ADVISED_COMMAND = re.compile(r"(?<!No )\bgreenworker (beat|control|dead|doctor|inspect|migrate|queues|task|top)\b")
@@ -29,35 +29,26 @@ def print_gain(found: Deployment, tasks: Sequence[TaskSummary], write_command: s
     if not (tasks or write_command):
         return
     console = Console()
-    waiting = [_describe_gain(task) for task in tasks if task.per_core]
+    waiting = [f"{task.name}: about {task.per_core:,}" for task in tasks if task.per_core]
     too_few = [task.name for task in tasks if task.ended < BUSY_RUNS]
     if found.lacks_cpu:
         console.print("A worker lacks CPU time, so its runs do not show what the tasks would gain from green threads.")
     elif waiting:
         console.print(f"{len(waiting)} busy task name(s) mostly wait. One core could run this many at once:")
         console.print(Group(*waiting[:MAX_EXPLAINED], indent=2))
-        if fixed := [node.setup.baseline for node in found.facts.values() if node.setup and node.setup.is_fixed]:
-            most = " or ".join(map(str, sorted(set(fixed))))
+        if at_once := {node.setup.baseline for node in found.facts.values() if node.setup}:
+            most = " or ".join(f"{each:,}" for each in sorted(at_once))
             console.print(f"At present, a worker process runs at most {most} tasks at once.")
-        if unfinished := [task.name for task in tasks if task.per_core and task.is_being_examined]:
-            console.print(f"The examination of {listing(unfinished)} needs more runs, so ask again after more traffic.")
     elif too_few:
         console.print(
             f"It is too early to say what {listing(too_few)} would gain from green threads. That takes {BUSY_RUNS} "
             "finished runs of a task."
         )
     elif tasks:
-        console.print("No task has so far both mostly waited and been able to run in green threads.")
+        console.print("No task would so far gain from more runs at once in green threads.")
     if write_command:
         console.print(f"For the settings, run: {write_command}", soft_wrap=True)
     console.print()
-
-
-def _describe_gain(task: TaskSummary) -> str:
-    text = f"{task.name}: about {task.per_core:,}"
-    if login := task.facts.login_limit:
-        return f"{text}, but without a max_running, concurrency = auto lets {login.limit} connect to {login.host}"
-    return text
 
 
 def print_tasks(found: Deployment, tasks: Sequence[TaskSummary]) -> None:
@@ -68,9 +59,6 @@ def print_tasks(found: Deployment, tasks: Sequence[TaskSummary]) -> None:
         if len(tasks) > MAX_TASKS:
             console.print(f"These are the {MAX_TASKS} of {len(tasks)} task names with the most runs; --json has more")
         console.print()
-    if names := not_examined(found):
-        more = f" and {len(names) - MAX_NOT_RUN} more; --json has more" if len(names) > MAX_NOT_RUN else ""
-        console.print(f"Not run yet, so not checked for shared state: {', '.join(names[:MAX_NOT_RUN])}{more}", "")
     largest = max(found.facts.values(), key=lambda node: node.task_count, default=None)
     if largest is not None and largest.task_count > len(largest.tasks):
         console.print(
@@ -109,24 +97,7 @@ def _figures(task: TaskSummary) -> list[str]:
 
 
 def _judgement(task: TaskSummary) -> list[str]:
-    evidence = _shared_state_evidence(task)
-    return [task.behavior, task.facts.isolation, f"{task.suits} ({evidence})" if evidence else task.suits]
-
-
-def _shared_state_evidence(task: TaskSummary) -> str:
-    """Say what is known about shared state, if that matters for the isolation that suits the task."""
-    runs = task.facts.watched_runs
-    if task.facts.shares:
-        return "shares state"
-    if runs is None:
-        return "not checked for shared state" if task.suits == GREEN else ""
-    if task.suits == PROCESS:
-        return ""
-    if not runs:
-        return "not checked for shared state"
-    if runs < EXAMINED_RUNS and task.facts.in_children:
-        return f"being checked for shared state: {runs} of {EXAMINED_RUNS} runs"
-    return f"no shared state in {runs:,} runs"
+    return [task.behavior, task.facts.isolation, task.suits]
 
 
 def print_time(tasks: Sequence[TaskSummary], flags: str) -> None:

@@ -39,7 +39,7 @@ def _expects_green_tasks(argv: Sequence[str], environ: Mapping[str, str]) -> boo
     isolation = find_value("task", "isolation", argv, environ, default="")
     if isolation in (GREEN, PROCESS):
         return bool(isolation == GREEN)
-    if find_value("task", "begins_green", argv, environ) or any(find_entries("task", "begins_green", argv, environ)):
+    if find_value("task", "thread_safe", argv, environ) or any(find_entries("task", "thread_safe", argv, environ)):
         return True
     app = find_value("worker", "app", argv, environ)
     if app is None or find_spec("celery") is None:

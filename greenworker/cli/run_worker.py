@@ -22,6 +22,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.celery_compat.import_hook import replace_build_tracer
 from greenworker.cli.celery_flags import ignored_flags
 from greenworker.cli.celery_variables import APPLY_VARIABLE
+from greenworker.cli.concurrency_check import check_auto_concurrency
 from greenworker.cli.detach import DETACHED_VARIABLE, close_report, detached_output, finish_detaching, report_loaded
 from greenworker.cli.output import announce
 from greenworker.cli.pool_choice import GREEN_POOL, NATIVE_POOL, POOL_VARIABLE
@@ -50,7 +51,6 @@ from greenworker.cli.version_check import check_private_names
 from greenworker.consumer.control import NameTakenError
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, GreenworkerError, SettingsError, StateFolderError
 from greenworker.execution.isolation.modes import Modes
-from greenworker.execution.isolation.saved_bars import check_saved_bars
 from greenworker.green.backends import get_backend, is_patched
 from greenworker.green.other_patches import refuse_other_patches
 from greenworker.green.patching import PatchFinding, blocking_drivers, check, prepared_pool
@@ -277,11 +277,11 @@ def _begin_worker(
     project = project._replace(begun=app.begin_worker(node_name.settings))
     stop_sparing_handled()
     log_own_info(app)
+    check_auto_concurrency(app.settings, app)
     modes = Modes(app)
     if pool := _better_pool(app.settings, modes, had_wrong_pool=had_wrong_pool):
         requests = {} if preload is None else preload.exec_environ()
         raise WrongPoolError({**node_name.exec_environ(), **requests, POOL_VARIABLE: pool})
-    check_saved_bars(app.settings, modes)
     if preload is not None and (fork := preload.serve_worker(app)):
         raise Forked(project._replace(is_fork=True, link=fork.link), fork.environ)
     return project
@@ -389,7 +389,7 @@ def _run_preflight(namespace: argparse.Namespace, settings: Settings) -> None:
     app = _load(settings, namespace.extra)
     settings = app.use_settings(with_app_config_file(settings, app, namespace))
     check_steps(settings, app, project_steps(app))
-    check_saved_bars(settings, Modes(app))
+    check_auto_concurrency(settings, app)
     check_database_sharing(settings)
     check_private_names(settings)
     check((*namespace.patch_findings, *blocking_drivers(settings.worker.pool)), settings.worker.strict)
@@ -470,17 +470,13 @@ def banner(controller: WorkController) -> str:
     settings, app = controller.settings, controller.app
     bounds = settings.worker.autoscale
     slots = f"{bounds.minimum} to {bounds.maximum}" if bounds else str(controller.pool.size)
-    if settings.worker.has_auto_concurrency:
-        auto = f"; more than {controller.baseline.concurrency} are used only while tasks go well (concurrency = auto)"
-    else:
-        auto = ""
     reason = reason_for_no_hub(controller.capabilities.green, settings.broker.url[0])
     loop = (
         f"synloop ({reason})" if reason else "asynloop (kombu's hub: the pool is not green and the broker supports it)"
     )
     rows = {
         "app": f"{app.name}, {app.tasks.own_count()} tasks",
-        "pool": f"{settings.worker.pool}, {slots} slots{auto}",
+        "pool": f"{settings.worker.pool}, {slots} slots",
         "broker": ", ".join(mask_url(url) for url in settings.broker.url),
         "results": mask(settings.results.url) or "none",
         "queues": ", ".join(_queue(queue) for queue in controller.queues.values()),

@@ -13,9 +13,6 @@ them. It grows at once, with a margin, and shrinks rarely, because a change take
 
 With ``--processes``, each would then work on its own stretch of a backlog. So there a process takes only what it starts
 in ORDER_HORIZON, and tasks start nearly in the order of their queue, as in prefork.
-
-A multiplier of 1 with late acks is Celery's recipe for long tasks. With ``concurrency = auto``, the count then covers
-only the tasks that may run at present. So it does with ``disable_prefetch``.
 """
 
 from __future__ import annotations
@@ -34,7 +31,6 @@ from greenworker.consumer.strategy import Intake
 from greenworker.execution.request import Stage
 from greenworker.execution.scheduling.look_ahead import MIN_IN_ORDER, MIN_KEPT, ORDER_HORIZON, LookAhead, Returning
 from greenworker.execution.scheduling.waits import RATE
-from greenworker.settings.baseline import baseline_of
 
 HORIZON = 2.0  # seconds of work
 MIN_AHEAD = 64  # enough to keep the acks of a burst of fast tasks batched
@@ -61,15 +57,13 @@ class Load(NamedTuple):
     unacked: int = 0  # unacked messages that neither wait nor are covered by the headroom for deferred tasks
     started: int = 0  # in total; all that were received and do not wait
     finished: int = 0  # in total
-    capacity: int | None = None  # the tasks that may run at present, if the worker is to hold no others
 
 
 class Pacer:
     """Computes ``count``. With ``looks_ahead`` off, it covers only the tasks that can start now.
 
-    If it ``is_cautious``, only finished tasks make it take more ahead than prefork does. If it ``pulls``, the first
-    worker to ask could get a whole burst, so it takes no more ahead than half of what is running. Otherwise it takes
-    at least ``min_ahead``.
+    If it ``pulls``, the first worker to ask could get a whole burst, so it takes no more ahead than half of what is
+    running. Otherwise it takes at least ``min_ahead``.
     """
 
     def __init__(
@@ -77,14 +71,12 @@ class Pacer:
         slots: int,
         *,
         looks_ahead: bool = True,
-        is_cautious: bool = False,
         pulls: bool = False,
         min_ahead: int = MIN_AHEAD,
     ) -> None:
         self._at_least = min_ahead if looks_ahead else 1
         self._pulls = pulls
         self._looks_ahead = looks_ahead
-        self._is_cautious = is_cautious
         self._finished: deque[tuple[float, int]] = deque()  # samples of (time, Load.finished)
         self._peak = 0  # the highest count that was called for since the last chance to shrink
         self._started = 0  # Load.started at the last update
@@ -112,9 +104,6 @@ class Pacer:
         if not load.waiting:
             margin += min(unacked, free)
         ample = min(bound, needed + margin)
-        if load.capacity is not None:
-            needed = min(needed, load.capacity)
-            ample = min(ample, load.capacity)
         self._peak = max(self._peak, ample)
         if needed > self.count:
             self.count = ample
@@ -125,8 +114,6 @@ class Pacer:
             self._shrink_at = now + SHRINK_INTERVAL
         self.count = min(self.count, bound)
         may_need_more = load.waiting or unacked < load.unacked
-        if load.capacity is not None and load.running and not may_need_more:
-            return SLOW_INTERVAL  # a limit may rise
         if self.count == bound or not may_need_more:
             return SHRINK_INTERVAL
         # The start of a task with a late ack does not wake the loop, so the loop has to look again by itself.
@@ -136,8 +123,6 @@ class Pacer:
         return max(self._min_ahead(load.slots, load.running), self._recently_finished(now, load.finished))
 
     def _min_ahead(self, slots: int, running: int) -> int:
-        if self._is_cautious:
-            return MIN_KEPT if self._looks_ahead else 1
         if self._pulls:
             return min(self._full_ahead(slots), max(MIN_PULLED, running // 2))
         return self._full_ahead(slots)
@@ -203,9 +188,6 @@ class Pacing:
         self._pacer: Pacer | None = None
         self._look_ahead: LookAhead | None = None
         self._limits: dict[str, int] = {}  # of the queues, as the source has them
-        self._is_strict = False  # it follows the recipe for long tasks, or ``disable_prefetch``
-        self._capacity: int | None = None  # see Load
-        self._floor = 0  # the least capacity
         self._needs_review = parts.services.fair is not None
         self._ends_with_backlog = False  # the last plan must be replaced as soon as no task waits
         self._due_at = 0.0  # when the count is next updated (monotonic)
@@ -216,9 +198,7 @@ class Pacing:
         """Start afresh, for a new connection."""
         parts = self._parts
         can_release = self._returning is Returning.RELEASE
-        is_auto = parts.settings.worker.has_auto_concurrency and parts.pool.capabilities.green
-        # With ``auto``, a multiple of the slots is only an upper bound: it has nothing to do with what runs at once.
-        is_fixed = not (self._disabled or is_auto or parts.settings.origin("worker", "prefetch_multiplier").is_default)
+        is_fixed = not (self._disabled or parts.settings.origin("worker", "prefetch_multiplier").is_default)
         # On a queue with a single active consumer, each change would hand the queue over to another worker. A queue
         # that we do not declare may be of that kind.
         may_change = can_release or all(each.declare and not each.has_single_consumer for each in parts.queues.values())
@@ -233,14 +213,9 @@ class Pacing:
                 self._pacer = Pacer(
                     parts.pool.size,
                     looks_ahead=not self._disabled,
-                    is_cautious=is_auto and not can_release,
                     pulls=can_release,
                     min_ahead=MIN_KEPT if self._returning is Returning.REPUBLISH else MIN_AHEAD,
                 )
-            self._is_strict = is_auto and (self._disabled or self.has_recipe_for_long_tasks())
-            if self._is_strict:
-                self._floor = baseline_of(parts.settings).concurrency
-                self._pacer.count = min(self._pacer.count, self._floor) if self._disabled else self._floor
             self._prefetch.paced = self._pacer.count
         if may_change and not self._disabled:
             self._look_ahead = LookAhead(
@@ -250,7 +225,7 @@ class Pacing:
                 keeps_order=isinstance(self._pacer, OrderedPacer),
                 nameless=parts.services.dispatcher.nameless,
             )
-        parts.services.dispatcher.can_search = can_release and self._look_ahead is not None and not self._is_strict
+        parts.services.dispatcher.can_search = can_release and self._look_ahead is not None
 
     def _keeps_order(self) -> bool:
         """Return whether other processes of this worker share its queues, and there is an order to keep."""
@@ -271,8 +246,6 @@ class Pacing:
         if self._pacer is None:
             wait = math.inf
         elif wait <= 0:
-            if self._is_strict:
-                self._update_capacity(source)
             wait = self._pacer.update(now, self._load(source), self._prefetch.base)
             self._due_at = now + self._pacer.interval
             self._prefetch.pace(source, self._pacer.count)
@@ -299,19 +272,10 @@ class Pacing:
         pool = self._parts.pool
         if self._waiting():
             return 0
-        free = min(pool.size, self._capacity or pool.size) - self._in_hand()
+        free = pool.size - self._in_hand()
         # Take no more than are running, because the new ones may turn out to wait for a child or for the CPU.
         at_most = max(1, pool.busy)
         return max(0, min(free, at_most))
-
-    def _update_capacity(self, source: Source) -> None:
-        scheduler = self._parts.services.scheduler
-        is_full = source.unsettled >= self._prefetch.target() - self._prefetch.headroom
-        if self._disabled:
-            is_full = not self.room()
-        self._capacity = max(self._floor, scheduler.capacity(is_prefetch_full=is_full, for_any_name=self._disabled))
-        if any(row.running and row.awaits_results for row in scheduler.backlogs()):
-            self._capacity = None  # their subtasks may be behind the backlog
 
     def _review(self, source: Source, now: float) -> None:
         """Limit the queues of held tasks, return those that would wait too long, and search for others."""
@@ -338,10 +302,9 @@ class Pacing:
             free_slots=self._parts.pool.size - self._parts.pool.busy,
             count_unsettled=self._count_unsettled,
             can_hand_back=source.can_hand_back,
-            is_strict=self._capacity is not None,
         )
         # Until the next review, a fixed count would let the worker keep all that arrives, and a queue's limit would
-        # hold back a concurrency limit that has risen. On RabbitMQ, lifting it that often would cost too much.
+        # hold back tasks that may start again. On RabbitMQ, lifting it that often would cost too much.
         exceeds_fixed_count = self._pacer is None and plan.extra > 0
         can_lift_limits = self._returning is Returning.RELEASE and not isinstance(self._pacer, OrderedPacer)
         self._ends_with_backlog = exceeds_fixed_count or (can_lift_limits and bool(plan.limits))
@@ -393,7 +356,6 @@ class Pacing:
             unacked=max(0, source.unsettled - waiting - elsewhere),
             started=received - waiting,
             finished=received - len(services.ledger),
-            capacity=self._capacity,
         )
 
 

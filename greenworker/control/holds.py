@@ -16,8 +16,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from greenworker.base.clock import Timer
-from greenworker.control.checkup import deployment_flags
-from greenworker.control.diagnosis.costs import runs_at_once, summarize_costs
+from greenworker.control.checkup import deployment_flags, measured_tasks
+from greenworker.control.diagnosis.behavior import runs_per_core
+from greenworker.control.diagnosis.costs import summarize_costs
 from greenworker.control.diagnosis.facts import TaskFacts
 from greenworker.control.diagnosis.holds import CHILD_COUNT, DOCTOR, IN_CHILDREN, ONE_AT_A_TIME, SLOTS, describe_hold
 from greenworker.control.diagnosis.vitals import Hold
@@ -78,7 +79,7 @@ class Holds:
                 held = self._held.setdefault(stats, HeldName(now, now, wait))
                 held.seen_at = now
                 held.wait = wait
-                held.running = max(held.running, stats.task.running)
+                held.running = max(held.running, stats.running)
         lasting = {stats: held for stats, held in self._held.items() if now >= held.since + REPORT_AFTER}
         if not lasting:
             self._holds = []
@@ -93,7 +94,7 @@ class Holds:
             wait = stats.held_by(now)
             return wait if wait in (waits.CHILD, waits.SLOT, waits.ONE_AT_A_TIME) else None
         pool = self._node.pool
-        return waits.SLOT if stats.task.running and pool.busy >= pool.size else None
+        return waits.SLOT if stats.running and pool.busy >= pool.size else None
 
     def _review(self, lasting: Mapping[TaskStats, HeldName]) -> None:
         """Find the holds among these names, and log the new ones. This may wait for the broker."""
@@ -110,18 +111,20 @@ class Holds:
                 logger.warning("Task %s. Fix: %s", finding.text, fix)
 
     def _find(self, lasting: Mapping[TaskStats, HeldName]) -> list[Hold]:
-        facts = self._isolation.tasks([stats.task.name for stats in lasting])
-        defaults = {stats: self._default(held.wait, facts[stats.task.name]) for stats, held in lasting.items()}
+        facts = measured_tasks(self._node, [stats.name for stats in lasting])
+        defaults = {stats: self._default(held.wait, facts[stats.name]) for stats, held in lasting.items()}
         queues = sorted({stats.queue for stats, default in defaults.items() if default})
         if not queues:
             return []
         depths = self._count(queues)
         costs = {each.name: each for each in summarize_costs([self._node.costs.totals()])}
         settings = self._node.settings
+        processes = settings.worker.processes or 1
+        children = self._node.pool.size * processes if self._isolation.children_follow_slots else None
         host_waits = self._node.scheduler.statistics.host_waits()
         holds = []
         for stats, default in defaults.items():
-            name = stats.task.name
+            name = stats.name
             running = lasting[stats].running
             # The gain is that of all the names that share the children or the slots.
             if default in (IN_CHILDREN, CHILD_COUNT):
@@ -133,7 +136,7 @@ class Holds:
                 continue
             if host_waits.get(next(iter(costs[name].hosts), ""), {}).get("waiting"):  # then [host PATTERN] holds it
                 continue
-            per_core = runs_at_once(costs[name], facts[name].typical_run) or 0
+            per_core = runs_per_core(facts[name].typical_run) or 0
             if per_core >= MIN_GAIN * running:
                 hold = Hold(
                     task=name,
@@ -142,7 +145,8 @@ class Holds:
                     backlog=backlog,
                     queue=stats.queue,
                     per_core=per_core,
-                    processes=settings.worker.processes or 1,
+                    processes=processes,
+                    children=children,
                     worker=settings.worker_name,
                     has_limit_store=self._node.vitals.has_limit_store,
                 )
@@ -154,10 +158,7 @@ class Holds:
         settings = self._node.settings
         if wait is waits.ONE_AT_A_TIME:
             return ONE_AT_A_TIME
-        if facts.computes:
-            return None
-        is_unfit = facts.shares or facts.obstacles or not self._isolation.can_examine
-        if facts.is_in_children_by_default and may_run_green(settings) and not is_unfit:
+        if facts.is_in_children_by_default and may_run_green(settings):
             return IN_CHILDREN
         if settings.worker.pool == "solo":
             return None

@@ -41,7 +41,6 @@ from greenworker.control.node import Node
 from greenworker.errors import BrokerError, GreenworkerError, MalformedMessage, StateFolderError
 from greenworker.execution.middleware.history import SCHEDULED, PastTask, chord_body, matches
 from greenworker.execution.request import Request, Stage
-from greenworker.execution.scheduling.waits import LOOP
 from greenworker.protocol.display import MAX_REPR_CHARS
 from greenworker.protocol.history import Query
 from greenworker.protocol.message import Limits, TaskMessage, decode_task
@@ -507,32 +506,14 @@ def isolation(node: Node) -> Any:
 
 
 @commands.inspect
-def concurrency(node: Node) -> Any:
-    """Show the concurrency limit of each task name, its reason, and what holds its waiting tasks.
-
-    The reply has ``limit``, ``running``, ``waiting`` and ``reason`` for each task name that the worker has received.
-    While some of its tasks wait, ``waits_for`` says for what. Celery nodes do not support this command.
-    """
-    rows = node.scheduler.statistics.limits()
-    for name, stats in list(node.scheduler.statistics.by_name.items()):
-        if name not in rows:
-            counts = {"limit": node.pool.size, "running": stats.task.running, "waiting": stats.waiting}
-            rows[name] = {**counts, "cause": "fixed", "reason": "the worker's concurrency, which all task names share"}
-    for backlog in node.scheduler.backlogs():
-        if backlog.waiting and backlog.task in rows:
-            rows[backlog.task]["waits_for"] = (backlog.held_by or LOOP).text
-    return rows
-
-
-@commands.inspect
 def services(node: Node) -> Any:
-    """Show the busiest hosts that tasks call over HTTP or SMTP, their refusals, and the limits that result.
+    """Show the busiest hosts that tasks call over HTTP or SMTP, their refusals, and their limits.
 
     The reply has the 20 busiest hosts, and the ten that have failed most often in a row. For each, it has the ``tasks``
     that call it, the calls ``running`` now, the ``seconds`` of a recent call, ``calls_per_minute``,
-    ``refusals_per_minute``, all ``refusals`` so far, the ``failures`` of any kind with the ``last_failure``, and the
-    ``limit`` on its tasks at once with its ``reason``. Under ``[host PATTERN]``, it has the calls that are ``waiting``,
-    and the ``wait_seconds`` of a recent one. Celery nodes do not support this command.
+    ``refusals_per_minute``, all ``refusals`` so far, and the ``failures`` of any kind with the ``last_failure``. Under
+    ``[host PATTERN]``, it has that section as its ``reason``, the ``limit`` of its ``max_running``, the calls that are
+    ``waiting``, and the ``wait_seconds`` of a recent one. Celery nodes do not support this command.
     """
     return node.scheduler.statistics.services()
 

@@ -14,7 +14,6 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.events import EventDispatcher
 from greenworker.control.cluster import Cluster
 from greenworker.control.diagnosis.facts import TaskFacts
-from greenworker.control.diagnosis.vitals import StateFinding
 from greenworker.execution.isolation.modes import Modes
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.limit_overrides import TaskLimits
@@ -108,16 +107,12 @@ class IsolationView(Protocol):
 
     modes: Modes
     has_default_children: bool  # no setting has chosen their number
-
-    @property
-    def can_examine(self) -> bool: ...
+    children_follow_slots: bool  # a higher concurrency would also start more of them
 
     def children(self) -> Children: ...
 
     def tasks(self, names: Sequence[str]) -> dict[str, TaskFacts]:
-        """Return where these task names run, and what has been found in them."""
-
-    def shared_state(self) -> list[StateFinding]: ...
+        """Return where these task names run, and the typical run of those in children."""
 
 
 class Node(Protocol):

@@ -218,7 +218,6 @@ class Vitals:
             "queues": {queue: _queue_history(queue, points, taken, now) for queue in self._queues()},
             "tasks": self._tasks(ended),
             "leaks": self._leaks(),
-            "shared_state": [asdict(each) for each in self.isolation.shared_state()[:MAX_TASKS]],
             "holds": [asdict(hold) for hold in self._holds.report()],
             "swallowed": self._swallowed(now),
             "outages": self._outages(now),
@@ -238,7 +237,7 @@ class Vitals:
     def _swallowed(self, now: float) -> dict[str, dict[str, Any]]:
         statistics = self._node.scheduler.statistics
         with statistics.lock:
-            swallowed: dict[str, dict[str, Any]] = statistics.policy.swallowed(now)
+            swallowed: dict[str, dict[str, Any]] = statistics.calls.swallowed(now)
         for row in swallowed.values():
             row["bursts"] = max(statistics.by_name[task].tally.bursts.total for task in (*row["runs"], *row["tasks"]))
         return swallowed
@@ -246,7 +245,7 @@ class Vitals:
     def _outages(self, now: float) -> dict[str, dict[str, Any]]:
         statistics = self._node.scheduler.statistics
         with statistics.lock:
-            outages = statistics.policy.outages(now)
+            outages = statistics.calls.outages(now)
         for row in outages.values():
             row["keys"] = {task: self._node.key_counts.notation(task) for task in row["tasks"]}
         return outages
@@ -254,7 +253,7 @@ class Vitals:
     def _failing_hosts(self, now: float) -> dict[str, Any]:
         statistics = self._node.scheduler.statistics
         with statistics.lock:
-            return statistics.policy.failing_hosts(now)
+            return statistics.calls.failing_hosts(now)
 
     def _queues(self) -> list[str]:
         queues = self._node.consumer.queues

@@ -27,7 +27,7 @@ class DjangoTaskOptions(TypedDict, total=False):
     retry_jitter: bool
     time_limit: float | None
     soft_time_limit: float | None
-    isolation: Literal["auto", "green", "process"]
+    isolation: Literal["green", "process"]
     schedule: Schedule | str | float | timedelta
 
 

@@ -3,6 +3,5 @@
 * ``scheduling`` decides when it starts.
 * ``isolation`` decides where it runs, ``middleware`` acts around its run, and ``watchdog`` stops one that blocks.
 * The modules beside this one run and settle it. Begin with ``executor``.
-* ``auto_concurrency`` has the rules of ``-c auto``, which the scheduler applies.
-* ``shared_state`` finds what would make a task unsafe in green threads. It also works outside a worker.
+* ``calls`` counts the calls that runs make to other hosts.
 """

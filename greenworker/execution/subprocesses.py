@@ -10,9 +10,7 @@ import functools
 import os
 import signal
 import subprocess
-from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +19,6 @@ from greenworker.errors import StopTask
 from greenworker.execution.request import Request, current_request
 
 PRUNE_INTERVAL = 100  # processes that a task starts between two checks for those that have exited
-MAX_SAMPLE, MAX_THREADS = 8, 32  # tasks that ``count_computing`` looks at, and threads of each
 SESSION, START_TIME = 3, 19  # fields of /proc/PID/stat, counted from the one after the name
 
 
@@ -63,24 +60,6 @@ def kill_subprocesses(request: Request) -> None:
     """
     known, request.subprocesses = request.subprocesses, ()
     _kill([pid for pid, started in known if _start_time(pid) == started])
-
-
-def count_computing(requests: Iterable[Request]) -> float:
-    """Estimate how many of these tasks have a subprocess that is using or waiting for a CPU right now."""
-    programs = [each.subprocesses for each in requests if each.subprocesses]
-    sample = programs[:: len(programs) // MAX_SAMPLE + 1]
-    computing = sum(b"R" in islice(_thread_states([pid for pid, _ in each]), MAX_THREADS) for each in sample)
-    return computing * len(programs) / max(1, len(sample))
-
-
-def _thread_states(pids: list[int]) -> Iterator[bytes]:
-    """Yield the state of each thread of these processes and their descendants, the newest process first."""
-    while pids:
-        pid = pids.pop()
-        with suppress(OSError):  # it has exited
-            for thread in Path(f"/proc/{pid}/task").iterdir():
-                yield (thread / "stat").read_bytes().rpartition(b") ")[2][:1]
-        pids += child_pids(pid)
 
 
 def _kill(pids: list[int]) -> None:

@@ -134,9 +134,8 @@ class WorkerIdentity:
             settings = replace(settings, beat=replace(settings.beat, enabled=False))
         worker = settings.worker
         span = worker.autoscale and SlotRange(*map(self.share_of, worker.autoscale))
-        slots = type(worker.concurrency)(self.share_of(worker.concurrency))  # auto stays auto
-        minimum = worker.min_concurrency and self.share_of(worker.min_concurrency)
-        return replace(settings, worker=replace(worker, concurrency=slots, min_concurrency=minimum, autoscale=span))
+        slots = self.share_of(worker.concurrency)
+        return replace(settings, worker=replace(worker, concurrency=slots, autoscale=span))
 
     def start_reporting(
         self, get_report: Callable[[], Report], on_lost: Callable[[], None], inspector: Inspector | None = None

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from greenworker.base.records import record
 from greenworker.base.resources import cpu_count
-from greenworker.settings.celery_defaults import CELERY_DEFAULT
-from greenworker.settings.kinds import AutoSlots
+from greenworker.settings.celery_defaults import AUTO_ORIGINS, CELERY_DEFAULT
 from greenworker.settings.model import Settings
 
 MAX_PREFORK_CONCURRENCY = 64  # a larger -c is meant for green threads
@@ -19,10 +18,10 @@ THREAD_POOLS = (*PATCHED_POOLS, "threads")
 class Baseline:
     """The baseline of one worker process. With ``--processes``, each has its share of the total."""
 
-    concurrency: int  # the tasks at once that are known to be safe: -c, --min-concurrency, or one per core
+    concurrency: int  # the tasks at once that are known to be safe: -c, or one per core
     is_prefork_sized: bool  # that number is set, and prefork could have run as many processes
     pool: str | None  # the pool that Celery would use, or None if the app is not a Celery project
-    tasks_at_once: int  # what Celery would run: ``concurrency``, but one per core if that is too large for prefork
+    tasks_at_once: int  # what Celery would run: ``concurrency``, but the children if that is too large for prefork
     messages: int  # the unacknowledged messages that Celery would hold
 
     @property
@@ -50,7 +49,7 @@ def baseline_of(settings: Settings) -> Baseline:
     """Return the baseline of a worker process, from settings that are already reduced to its share."""
     processes = settings.worker.processes or 1
     cores = max(1, cpu_count() // processes)
-    given = _given_concurrency(settings)
+    given = settings.worker.slots.maximum if has_fixed_concurrency(settings) else None
     concurrency = given or cores
     is_prefork_sized = given is not None and given * processes <= MAX_PREFORK_CONCURRENCY
     if settings.celery_pool == "solo":
@@ -58,7 +57,8 @@ def baseline_of(settings: Settings) -> Baseline:
     elif is_prefork_sized or settings.celery_pool in THREAD_POOLS:
         tasks_at_once = concurrency
     else:
-        tasks_at_once = cores
+        children = (settings.worker.children or 0) // processes
+        tasks_at_once = max(cores, min(children, MAX_PREFORK_CONCURRENCY))
     return Baseline(
         concurrency=concurrency,
         is_prefork_sized=is_prefork_sized,
@@ -66,12 +66,6 @@ def baseline_of(settings: Settings) -> Baseline:
         tasks_at_once=tasks_at_once,
         messages=int(tasks_at_once * _prefetch_multiplier(settings)),
     )
-
-
-def _given_concurrency(settings: Settings) -> int | None:
-    if has_fixed_concurrency(settings):
-        return settings.worker.slots.maximum
-    return settings.worker.min_concurrency
 
 
 def _prefetch_multiplier(settings: Settings) -> float:
@@ -91,14 +85,13 @@ def has_one_slot(settings: Settings) -> bool:
 
 def has_fixed_concurrency(settings: Settings) -> bool:
     """Return whether a setting or Celery's default gives a number of slots, or a range for autoscaling."""
-    worker = settings.worker
-    is_number = not (settings.origin("worker", "concurrency").is_default or isinstance(worker.concurrency, AutoSlots))
-    return worker.autoscale is not None or is_number
+    return settings.worker.autoscale is not None or not settings.origin("worker", "concurrency").is_default
 
 
 def has_default_concurrency(settings: Settings) -> bool:
-    """Return whether this is a Celery project for which nobody has chosen a concurrency."""
-    return settings.worker.autoscale is None and settings.origin("worker", "concurrency") == CELERY_DEFAULT
+    """Return whether this is a Celery project for which nobody has chosen a number, so that it has one per core."""
+    is_per_core = settings.origin("worker", "concurrency") in (CELERY_DEFAULT, *AUTO_ORIGINS)
+    return is_per_core and settings.worker.autoscale is None
 
 
 def has_native_pool(settings: Settings) -> bool:
@@ -108,7 +101,12 @@ def has_native_pool(settings: Settings) -> bool:
 
 def switches_as_in_celery(settings: Settings) -> bool:
     """Return whether this is a Celery project on a green pool of its choice, and is not said to be thread-safe."""
-    return settings.celery_pool in PATCHED_POOLS and not settings.task.begins_green
+    return settings.celery_pool in PATCHED_POOLS and not settings.task.thread_safe
+
+
+def asks_for_process(settings: Settings) -> bool:
+    """Return whether a prefork project has a flag that only a process can honor."""
+    return settings.celery_pool == PREFORK and (settings.worker.max_tasks_per_child == 1 or has_one_slot(settings))
 
 
 def may_run_green(settings: Settings) -> bool:

@@ -11,9 +11,13 @@ from typing import Any
 
 from greenworker.base.records import record
 from greenworker.settings.model import Origin
-from greenworker.settings.named import AUTO
+from greenworker.settings.named import PROCESS
 
 CELERY_DEFAULT = Origin("project", "Celery's default")
+# Celery's two ways to ask for one task per core. ``cli/concurrency_check`` refuses them where they would mislead.
+AUTO_FLAG = Origin("override", "-c auto")
+AUTO_SETTING = Origin("project", 'worker_concurrency = "auto" of the Celery project')
+AUTO_ORIGINS = (AUTO_FLAG, AUTO_SETTING)
 
 
 @record
@@ -38,7 +42,7 @@ CELERY_DEFAULTS: Mapping[tuple[str, str], CeleryDefault] = {
     ("task", "acks_late"): CeleryDefault(False),
     # Tasks that were written for prefork may block, or count on a process of their own.
     ("task", "isolation"): CeleryDefault(
-        AUTO, "{}, or process with -c 1 or max_tasks_per_child = 1, unless a pool other than prefork is named"
+        PROCESS, "{}, unless thread_safe is set or a pool other than prefork is named"
     ),
     # An exit would lose every running task, where Celery's green pools wait for the one that blocks.
     ("guardian", "hang_after"): CeleryDefault(wording="5m, but no limit if the gevent or eventlet pool is named"),

@@ -55,7 +55,6 @@ def _violations(settings: Settings) -> Iterator[Violation]:
     yield from _not_greater(settings, ("broker", "reconnect_delay"), ("broker", "reconnect_delay_max"))
     yield from _excluded_queues(settings)
     yield from _autoscale(settings)
-    yield from _min_concurrency(settings)
     yield from _named_workers(settings)
     yield from _tls(settings)
     yield from _http(settings)
@@ -96,13 +95,6 @@ def _autoscale(settings: Settings) -> Iterator[Violation]:
     if settings.worker.autoscale and settings.worker.pool == "solo":
         text = "[worker] autoscale: the solo pool always has one slot; remove this setting or choose another pool"
         yield Violation((("worker", "autoscale"), ("worker", "pool")), text)
-
-
-def _min_concurrency(settings: Settings) -> Iterator[Violation]:
-    worker = settings.worker
-    if worker.min_concurrency and worker.pool == "threads" and settings.origin("worker", "concurrency").is_default:
-        text = "[worker] min_concurrency needs the gevent or eventlet pool, got threads; set concurrency instead"
-        yield Violation((("worker", "min_concurrency"), ("worker", "pool")), text)
 
 
 def _named_workers(settings: Settings) -> Iterator[Violation]:

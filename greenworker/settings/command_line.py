@@ -19,8 +19,9 @@ from greenworker.settings.ini import CONFIG_FLAGS, CONFIG_VARIABLE, config_path
 from greenworker.settings.kinds import Boolean
 from greenworker.settings.load import load_settings
 from greenworker.settings.model import Settings
-from greenworker.settings.named import AUTO, PROCESS
+from greenworker.settings.named import PROCESS
 from greenworker.settings.printing import secret_rows
+from greenworker.settings.removed import advice_for_removed
 from greenworker.settings.urls import PARAMETERS, unknown_parameters
 
 WORDS = "words"
@@ -173,11 +174,15 @@ def unknown_text(unknown: Sequence[str], known: Sequence[str]) -> str:
     names = [name.partition("=")[0] if name.startswith("--") else name[:2] for name in unknown if name.startswith("-")]
     if not names:
         return "unexpected argument (not shown: it may be a secret); see --help"
-    hints = {name: next(iter(close_matches(name, known)), "") for name in names}
-    return "; ".join(
-        f"unknown option {name}" + (f", did you mean {hint}?" if hint else ", see --help")
-        for name, hint in hints.items()
-    )
+    return "; ".join(_unknown_option(name, known) for name in dict.fromkeys(names))
+
+
+def _unknown_option(name: str, known: Sequence[str]) -> str:
+    if advice := advice_for_removed(name):
+        return f"unknown option {name}: {advice}"
+    if hints := close_matches(name, known):
+        return f"unknown option {name}, did you mean {hints[0]}?"
+    return f"unknown option {name}, see --help"
 
 
 def settings_from(namespace: argparse.Namespace, environ: Mapping[str, str] | None = None) -> Settings:
@@ -245,11 +250,10 @@ def settings_warnings(settings: Settings) -> tuple[str, ...]:
             f"[task] soft_time_limit ({format_duration(soft)}) has no effect by default, because time_limit "
             f"({format_duration(hard)}) stops a task first; set the soft limit below the hard one",
         )
-    has_auto_section = any(section.isolation == AUTO for section in settings.tasks.values())
-    if settings.task.begins_green and settings.task.isolation == PROCESS and not has_auto_section:
+    if settings.task.thread_safe and settings.task.isolation == PROCESS:
         ignored += (
-            "--thread-safe ([task] begins_green) has no effect on tasks with isolation = process, which -c 1 and "
-            "max_tasks_per_child = 1 also imply; pass --isolation auto to let them run in green threads",
+            "--thread-safe ([task] thread_safe) has no effect on tasks with isolation = process, which -c 1 and "
+            "max_tasks_per_child = 1 also imply; pass --isolation green to let them run in green threads",
         )
     return (*exposed, *ignored)
 

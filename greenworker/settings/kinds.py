@@ -13,23 +13,25 @@ import re
 from collections.abc import Mapping
 from dataclasses import field
 from types import MappingProxyType
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from greenworker.base import units
 from greenworker.base.records import record
 from greenworker.base.resources import cpu_count
 
-T = TypeVar("T")
-
 MAX_DURATION = 3_650 * units.DAY  # longer timeouts overflow the clocks of some libraries
 
 ALWAYS = "always"
+CHOOSE_SLOTS = (
+    "Set the number of tasks at once that your services take, such as 100. In a prefork project, also set children to "
+    "the number of processes that you want. See docs/explanation/concurrency.md"
+)
 
 _TRUE = ("yes", "true", "on", "1")
 _FALSE = ("no", "false", "off", "0")
 
 
-class ValueKind(Protocol[T]):
+class ValueKind[T](Protocol):
     """Parses, formats and describes the values of a setting."""
 
     @property
@@ -78,27 +80,14 @@ class Integer(_OneLine):
         return str(value)
 
 
-class AutoSlots(int):
-    """The number of slots with ``concurrency = auto``, where each task name has a limit of its own below it."""
-
-    __slots__ = ()
-
-
 @record
 class SlotCount(Integer):
-    """The number of slots in a pool. ``auto`` has ``default`` slots."""
-
-    default: int = 1_000
-
-    @property
-    def expected(self) -> str:
-        return f"an integer from {self.minimum} to {self.maximum}, or auto"
+    """The number of slots in a pool. ``settings/load`` turns Celery's flag ``-c auto`` into a number."""
 
     def parse(self, text: str) -> int:
-        return AutoSlots(self.default) if text.lower() == "auto" else Integer.parse(self, text)
-
-    def format(self, value: int) -> str:
-        return "auto" if isinstance(value, AutoSlots) else str(value)
+        if text.lower() == "auto":
+            raise ValueError(f"a number, because the worker does not search for one. {CHOOSE_SLOTS}")
+        return Integer.parse(self, text)
 
 
 @record
@@ -454,7 +443,7 @@ class SettingSpec:
     default_note: str  # describes the default in words
 
 
-def setting(
+def setting[T](
     default: T,
     kind: ValueKind[T],
     help: str,
@@ -471,7 +460,7 @@ def setting(
     return field(default=default, repr=not secret, metadata={"spec": spec})
 
 
-def optional(
+def optional[T](
     kind: ValueKind[T], help: str, *, flags: tuple[str, ...] = (), secret: bool = False, default_note: str = "not set"
 ) -> T | None:
     """Declare a setting that is None if it is unset or empty."""

@@ -15,11 +15,12 @@ from typing import Any, NoReturn, TextIO
 
 import configargparse
 
+from greenworker.base.resources import cpu_count
 from greenworker.errors import SettingsError
 from greenworker.settings import checks, named_workers, overridden, table
+from greenworker.settings.celery_defaults import AUTO_FLAG
 from greenworker.settings.environment_file import read_variables
 from greenworker.settings.ini import SourceFile, read_file, read_files, read_ini
-from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Origin, Settings
 from greenworker.settings.sources import (
     RawValue,
@@ -77,7 +78,7 @@ def load_settings(
         problems += checks.find_problems(by_worker[name], own, invalid_names)
     if problems:
         raise SettingsError([str(problem) for problem in sorted(set(problems))])
-    return _with_workers(with_urls(_with_implied_concurrency(settings), environ), by_worker, environ)
+    return _with_workers(with_urls(settings, environ), by_worker, environ)
 
 
 def _environment_file(given: Sequence[RawValue]) -> tuple[Mapping[str, str], list[SettingsProblem]]:
@@ -131,7 +132,7 @@ def _with_workers(settings: Settings, by_worker: Mapping[str, Settings], environ
         return replace(settings, warnings=tuple(overridden.find_warnings(settings, ())))
     selected = {}
     for name in settings.worker.only or by_worker:
-        own = with_urls(_with_implied_concurrency(by_worker[name]), environ)
+        own = with_urls(by_worker[name], environ)
         selected[name] = replace(own, worker=replace(own.worker, processes=own.worker.processes or 1))
     queues = tuple(dict.fromkeys(queue for each in selected.values() for queue in each.worker.consumed_queues))
     warnings = tuple(dict.fromkeys(overridden.find_warnings(settings, list(selected.values()))))
@@ -147,16 +148,6 @@ def _with_workers(settings: Settings, by_worker: Mapping[str, Settings], environ
     return replace(settings, by_worker=MappingProxyType(selected))
 
 
-def _with_implied_concurrency(settings: Settings) -> Settings:
-    """Select ``concurrency = auto`` if only ``min_concurrency`` is set."""
-    worker = settings.worker
-    if worker.min_concurrency is None or not settings.origin("worker", "concurrency").is_default:
-        return settings
-    origins = {**settings.origins, ("worker", "concurrency"): settings.origin("worker", "min_concurrency")}
-    worker = replace(worker, concurrency=AutoSlots(worker.concurrency))
-    return replace(settings, worker=worker, origins=MappingProxyType(origins))
-
-
 def _gather(
     files: Sequence[SourceFile],
     environ: Mapping[str, str],
@@ -170,8 +161,16 @@ def _gather(
         given += more_given
         problems += more_problems
     more_given, more_problems = from_environment(environ)
-    given += more_given + from_overrides(overrides)
+    given += more_given
+    given += map(_resolve_auto_flag, from_overrides(overrides))
     return given, problems + more_problems
+
+
+def _resolve_auto_flag(flag: RawValue) -> RawValue:
+    """Turn ``-c auto`` into one per core, as Celery does. Its origin shows that it was no number."""
+    if flag.name == ("worker", "concurrency") and flag.text.lower() == "auto":
+        return replace(flag, text=str(cpu_count()), where=AUTO_FLAG.where)
+    return flag
 
 
 def _effective(

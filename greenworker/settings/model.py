@@ -95,14 +95,13 @@ class TaskSettings:
         GREEN,
         Choice(ISOLATIONS),
         "Where tasks run. With green, they run in the worker's own process. With process, they run in child "
-        "processes, one task at a time in each. auto means process in a Celery project that was written for prefork, "
-        "unless begins_green is set, and green in any other project. See docs/explanation/isolation.md.",
+        "processes, one task at a time in each. See docs/explanation/isolation.md.",
         flags=("--isolation",),
     )
-    begins_green: bool = setting(
+    thread_safe: bool = setting(
         False,
         Boolean(),
-        "Say that the tasks are thread-safe. With isolation = auto, they then run green, although the project was "
+        "Say that the tasks are thread-safe. Unless isolation is set, they then run green, although the project was "
         "written for prefork. With -P gevent or -P eventlet, it lets tasks overlap where Celery's pool blocks, as "
         "during the queries of psycopg2.",
         flags=("--thread-safe",),

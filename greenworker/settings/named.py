@@ -30,7 +30,7 @@ from greenworker.settings.kinds import (
 )
 
 MAX_NAME_BYTES = 200  # for a periodic task's name, which prefixes its message ids (at most 255 bytes)
-ISOLATIONS = AUTO, GREEN, PROCESS = ("auto", "green", "process")
+ISOLATIONS = GREEN, PROCESS = ("green", "process")
 MAX_KEEP_FAILED = 30 * units.DAY
 KEEP_FAILED = DurationOrNo(Duration(minimum=units.SECOND, maximum=MAX_KEEP_FAILED))
 
@@ -179,10 +179,10 @@ class TaskPatternSettings:
         "Where these tasks run: see [task] isolation.",
         default_note="the task's own, else [task] isolation",
     )
-    begins_green: bool | None = optional(
+    thread_safe: bool | None = optional(
         Boolean(),
-        "Whether these tasks are thread-safe: see [task] begins_green.",
-        default_note="[task] begins_green",
+        "Whether these tasks are thread-safe: see [task] thread_safe.",
+        default_note="[task] thread_safe",
     )
     time_limit: float | None = optional(
         _TIME_LIMIT, "Hard time limit. It also overrides a limit that is given with the call.", default_note=_OWN

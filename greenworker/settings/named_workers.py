@@ -18,7 +18,7 @@ NAME_PATTERN = r"[A-Za-z0-9][\w.-]{0,99}"  # it becomes part of a node name
 # The section that each key stands for. All others concern the import or the whole service.
 KEYS = {
     **dict.fromkeys(("queues", "exclude_queues", "queue_order", "name", "pool", "processes", "nice"), "worker"),
-    **dict.fromkeys(("concurrency", "min_concurrency", "autoscale", "children", "database_connections"), "worker"),
+    **dict.fromkeys(("concurrency", "autoscale", "children", "database_connections"), "worker"),
     **dict.fromkeys(("prefetch_multiplier", "disable_prefetch", "keep_context", "shutdown_timeout"), "worker"),
     **dict.fromkeys(("max_tasks_per_child", "max_memory_per_child", "max_tasks", "max_memory", "max_age"), "worker"),
     **dict.fromkeys(("isolation", "soft_time_limit", "time_limit"), "task"),

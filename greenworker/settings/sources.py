@@ -17,6 +17,7 @@ from greenworker.base.spelling import close_matches
 from greenworker.settings import named_workers, table
 from greenworker.settings.ini import COMMENT, CONTROL, Document, IniEntry, SourceFile, normalize_key, read_ini
 from greenworker.settings.model import Origin
+from greenworker.settings.removed import advice_for_removed
 from greenworker.settings.secrets import HIDDEN, mask_url
 
 _MAX_SHOWN_CHARS = 80
@@ -179,7 +180,9 @@ def _document_problems(document: Document) -> Iterator[tuple[int, str]]:
     for entry in document.entries:
         if not _is_section(entry.section):
             continue
-        if table.find_row(entry.section, entry.key) is None:
+        if advice := advice_for_removed(entry.key):
+            yield entry.line, f"unknown key {entry.written!r} in section [{entry.section}]; {advice}"
+        elif table.find_row(entry.section, entry.key) is None:
             yield entry.line, _unknown_key(entry)
         yield from _misindented_lines(entry)
 
@@ -205,6 +208,8 @@ def _unknown_section(section: str) -> str:
 
 
 def _variable_hint(variable: str) -> str:
+    if advice := advice_for_removed(variable):
+        return advice
     key = variable.removeprefix(table.PREFIX)
     without_section = [row.variable for row in table.ROWS if row.key.upper() == key]
     if without_section:

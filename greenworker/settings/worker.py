@@ -10,7 +10,6 @@ from greenworker.base.catalog.integrations import INTEGRATIONS
 from greenworker.base.records import record
 from greenworker.settings.kinds import (
     MAX_SLOTS,
-    AutoSlots,
     Boolean,
     BooleanOrAlways,
     Choice,
@@ -125,35 +124,23 @@ class WorkerSettings:
     concurrency: int = setting(
         1_000,
         SlotCount(1, MAX_SLOTS),
-        "Number of tasks that may run at once (the slots in the pool), or auto. With auto, there are 1000 slots, and "
-        "on green threads each task name also gets a limit of its own. That limit starts at one task per core, grows "
-        "while runs succeed, and shrinks if they fail or slow down. Each start begins afresh. See "
-        "docs/explanation/concurrency.md.",
+        "Number of tasks that may run at once (the slots in the pool). Choose what your services can take. A Celery "
+        "project also takes the flag -c auto as Celery does, for one per core. See docs/explanation/concurrency.md.",
         flags=("-c", "--concurrency"),
-    )
-    min_concurrency: int | None = optional(
-        Integer(1, 1_000),
-        "Number of tasks at once that you know to be safe, such as the -c of your prefork worker. While fewer run in "
-        "all, no limit of concurrency = auto holds a task. It selects auto, also over a Celery project's "
-        "worker_concurrency, and provides as many child processes and database connections as -c would. See "
-        "docs/explanation/concurrency.md.",
-        flags=("--min-concurrency",),
-        default_note="one per core",
     )
     memory_budget: int | None = optional(
         Size(units.MIB, 1_024 * units.GIB),
         "The memory that the worker may use in total, counting its child processes and the programs that tasks start. "
-        "With concurrency = auto, concurrency stops growing near this amount, but each task name may still run one "
-        "task per core. No task is killed for exceeding it. See docs/explanation/concurrency.md.",
+        "Unless children is set, child processes beyond one per core start only while it has room. It does not limit "
+        "green tasks, and no task is killed for exceeding it. See docs/reference/processes.md.",
         default_note="three quarters of the cgroup's limit, or else half of the memory available at startup",
     )
     observe_calls: bool = setting(
         True,
         Boolean(),
-        "Watch the tasks' HTTP and SMTP calls, and the errors that they log. concurrency = auto uses this to notice "
-        "an overloaded service, and greenworker inspect services shows it. With no, the worker does not notice a "
-        "refused call if the task catches the error, and does not limit how many tasks use a mail server at once. "
-        "See docs/explanation/concurrency.md.",
+        "Count the tasks' HTTP and SMTP calls, and the errors that they log, for greenworker inspect services, the "
+        "metrics and the doctor. With no, the doctor misses a refused call if the task catches the error. The limits "
+        "of [host PATTERN] apply either way.",
     )
     time_breakdown: bool = setting(
         True,
@@ -162,13 +149,6 @@ class WorkerSettings:
         "metrics. Of a task name with more than 200 green runs a second, only a sample is timed, unless [task] "
         "history is on. See docs/how-to/history.md.",
     )
-    watch_shared_state: bool = setting(
-        True,
-        Boolean(),
-        "Examine a Celery project's tasks for keeping the data of one run in shared state. The findings are only "
-        "advice. If this is off, the doctor proposes no task for green threads. See "
-        "docs/how-to/finding-shared-state.md.",
-    )
     shared_places: tuple[str, ...] = setting(
         (),
         Lines(
@@ -176,13 +156,14 @@ class WorkerSettings:
             "one place on each line, such as shop.api.session.headers, without wildcards, files or line numbers",
         ),
         "Places that tasks are meant to share, such as a token that they refresh, one on each line and as a finding "
-        "prints them. A change there, or in anything below, is no finding.",
+        "prints them. A change there, or in anything below, is no finding of -I greenworker.watch.celery_worker. See "
+        "docs/how-to/finding-shared-state.md.",
         default_note="none",
     )
     processes: int | None = optional(
         ProcessCount(1, 256),
         "Number of worker processes, or auto for one per core. A supervisor starts them, replaces any that exit, and "
-        "replaces them all on HUP. concurrency, min_concurrency, autoscale, children, prefetch_bytes, "
+        "replaces them all on HUP. concurrency, autoscale, children, prefetch_bytes, "
         "database_connections and task limits are totals across all processes. See docs/how-to/several-workers.md.",
         flags=("--processes",),
         default_note="off: one process, without a supervisor",
@@ -220,7 +201,7 @@ class WorkerSettings:
         "process. If this is not set, those beyond one per core start only as far as the memory budget has room. See "
         "docs/reference/processes.md.",
         flags=("--children",),
-        default_note="one per core if tasks are green by default; else concurrency, min_concurrency or one per core",
+        default_note="one per core if tasks are green by default; else concurrency",
     )
     statedb: str | None = optional(
         Text(),
@@ -274,8 +255,7 @@ class WorkerSettings:
     prefetch_multiplier: float = setting(
         2.0,
         Number(1, 1_000),
-        "Number of messages to prefetch, as a multiple of concurrency. With concurrency = auto, it is an upper bound, "
-        "and 1 with late acks takes only the tasks that may run at present.",
+        "Number of messages to prefetch, as a multiple of concurrency.",
         flags=("--prefetch-multiplier",),
         default_note="about two seconds of work, but at most twice the concurrency",
     )
@@ -413,17 +393,9 @@ class WorkerSettings:
         return tuple(name for name in self.queues if name not in self.exclude_queues)
 
     @property
-    def has_auto_concurrency(self) -> bool:
-        """Whether each task name gets an adaptive limit."""
-        return (
-            isinstance(self.concurrency, AutoSlots) and self.autoscale is None and self.pool in ("gevent", "eventlet")
-        )
-
-    @property
     def slots(self) -> SlotRange:
         """The pool's maximum size and initial size."""
-        count = int(self.concurrency)  # not AutoSlots, which replies to remote control could not encode
-        return self.autoscale or SlotRange(count, count)
+        return self.autoscale or SlotRange(self.concurrency, self.concurrency)
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
-from functools import cached_property, partial
+from functools import partial
 from itertools import takewhile
 from types import FrameType
 from typing import Any
@@ -34,11 +34,9 @@ from greenworker.consumer.strategy import resolve
 from greenworker.errors import StopTask
 from greenworker.execution.coroutines import MainThreadRunner
 from greenworker.execution.executor import BODY_CALLER_FILES
-from greenworker.execution.isolation.advice.obstacles import find_obstacles
 from greenworker.execution.isolation.children.channel import (
     INTERRUPT_SIGNAL,
     Call,
-    Examined,
     Job,
     JobResult,
     Packed,
@@ -59,7 +57,6 @@ from greenworker.execution.request import START, SUBMIT, Request
 from greenworker.green import native
 from greenworker.green.backends import is_patched
 from greenworker.green.cpu_wait import CoreWait, cpu_wait
-from greenworker.green.fork_watch import watch_forks
 from greenworker.green.forking import MainInterrupter
 from greenworker.green.patching import call_when_imported
 from greenworker.green.stacks import thread_stack, with_coroutine
@@ -69,11 +66,9 @@ from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.forking import close_django_connections, flush_libraries
 from greenworker.integrations.registry import registry
 from greenworker.integrations.sqlalchemy.refusals import refusal_guard
-from greenworker.integrations.sqlalchemy.sessions import SessionUsers, track_users
 from greenworker.protocol.message import Limits, decode_task
 from greenworker.settings.baseline import has_native_pool
 from greenworker.signals import worker_process_init, worker_process_shutdown
-from greenworker.watch.shared_state.examination import Examiner
 from greenworker.worker.controller import WorkController, freeze_and_trim_memory
 from greenworker.worker.execution import ordered_middleware
 from greenworker.worker.process.signals import exit_forked_process
@@ -178,12 +173,6 @@ class ChildWorker:
         self._sigterm_handler_at_start = signal.getsignal(signal.SIGTERM)  # prefork replaces such a handler
 
         own_middleware = self._install_hooks(calls)
-        self._isolation = worker.isolation
-        self._withheld: list[str] = []  # what green runs would lack
-        if self._isolation.can_examine:
-            watch_forks(self._report_obstacle)
-            self._withheld = worker.execution.start_context.capture(self._isolation.project.task_modules)
-        self._names: set[str] = set()  # of the tasks that it has run
         start_context = StartContext()
         self._keeps_context = self._handoff.keeps_context or settings.worker.keep_context
         if not self._keeps_context:
@@ -249,16 +238,7 @@ class ChildWorker:
     def run(self, job: Job) -> None:
         """Run a job, and report its result."""
         request = self._make_request(job)
-        if job.is_examined:
-            with self._examiner.examining(request.name, is_warm=request.name in self._names):
-                self._cpu_wait = cpu_wait()
-                result = self._execute(job, request)
-            examined = self._examined(job, request.name)
-            examination = time.monotonic() - request.received_at - result.usage.total
-            result = result._replace(usage=result.usage._replace(examination=examination), examined=examined)
-        else:
-            result = self._execute(job, request)
-        self._names.add(request.name)
+        result = self._execute(job, request)
         outcome = result.outcome
         if type(outcome) is not Succeeded and self._app.settings.limits:
             from greenworker.execution.middleware.breakers import with_verdict  # imported lazily, as in worker/limits
@@ -288,10 +268,10 @@ class ChildWorker:
         seconds = time.monotonic() - request.started_at
         core_wait = 0.0
         self._has_long_jobs = seconds > SHORT_RUN
-        if self._has_long_jobs:  # on a busy machine, CPU time alone would understate what the task wants
+        if self._has_long_jobs:  # on a busy machine, a task that computes would otherwise seem to wait
             before, self._cpu_wait = self._cpu_wait, cpu_wait()
             core_wait = self._cpu_wait - before
-        usage = Usage(seconds, self._cpu_time() + core_wait, core_wait)
+        usage = Usage(seconds, self._cpu_time(), core_wait)
         retire = not isinstance(run.interrupted, self._executor.soft_limit_error | None)
         retire = retire or self._is_worn_out(job.number + 1)
         return JobResult(outcome, None, usage, retire, breakdown)
@@ -299,22 +279,9 @@ class ChildWorker:
     def _cpu_time(self) -> float:
         return time.process_time() - self._cpu_at_start
 
-    def _examined(self, job: Job, name: str) -> Examined:
-        for obstacle in find_obstacles(self._examiner.history(name), self._withheld):
-            self.send(ReportKind.OBSTACLE, (job.number, obstacle))
-        return Examined(*self._examiner.result)
-
-    @cached_property
-    def _examiner(self) -> Examiner:
-        examiner = Examiner(self._isolation.project, self._app.settings.worker.shared_places, self._pause)
-        SessionUsers.on_reuse = examiner.check_session
-        if "scoped_session" not in registry.states:  # that integration tracks them, but only in a patched worker
-            call_when_imported("sqlalchemy.orm", lambda: track_users(sys.modules["sqlalchemy.orm"].Session))
-        return examiner
-
     @contextmanager
     def _pause(self) -> Iterator[None]:
-        """Leave a step of the examination, or a wait for the database, out of the run's time limits and figures."""
+        """Leave a wait for a full database server out of the run's time limits and figures."""
         run = self._current
         if run is None or self._is_paused or threading.get_native_id() != self._main_thread:
             yield
@@ -336,10 +303,6 @@ class ChildWorker:
             if run.limits_started_at is not None:
                 self.send(ReportKind.RESUMED, began - run.limits_started_at)
                 run.limits_started_at += seconds
-
-    def _report_obstacle(self, obstacle: str) -> None:
-        if self._current is not None:
-            self._current.report_obstacle(obstacle)
 
     def _report_stack(self, thread: int) -> None:
         """Tell the worker where a long task is. A signal would cut its system calls short, and wait for C code."""
@@ -449,7 +412,6 @@ class ChildRun:
         self._child = child
         self._has_limits = job.has_limits
         self.limits_started_at: float | None = None  # while the worker keeps time limits for it
-        self._obstacles: set[str] = set()
         self._interruptible = False
         self._pid = os.getpid()
 
@@ -488,13 +450,6 @@ class ChildRun:
         if os.getpid() == self._pid:
             with suppress(ConnectionError):  # the worker has died, which must not change the task's call
                 self._child.send(ReportKind.OBSERVED, (self.number, seen))
-
-    def report_obstacle(self, obstacle: str) -> None:
-        """Tell the worker, once, why the task could not run green."""
-        if os.getpid() == self._pid and obstacle not in self._obstacles:
-            self._obstacles.add(obstacle)
-            with suppress(ConnectionError):  # as in ``observe``
-                self._child.send(ReportKind.OBSTACLE, (self.number, obstacle))
 
     def start_body(self) -> ChildRun:
         """Have the worker start the time limits."""

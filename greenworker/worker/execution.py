@@ -46,7 +46,6 @@ from greenworker.execution.middleware.unique import UniqueLocks
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.scheduling.dispatch import Dispatcher
 from greenworker.execution.scheduling.gates.base import Divert, Gate
-from greenworker.execution.scheduling.gates.concurrency import ConcurrencyGate
 from greenworker.execution.scheduling.gates.database import DatabaseGate
 from greenworker.execution.scheduling.gates.limiter import LastCheck
 from greenworker.execution.scheduling.gates.one_at_a_time import OneAtATimeGate
@@ -54,7 +53,6 @@ from greenworker.execution.scheduling.gates.quarantine import PoisonDetector
 from greenworker.execution.scheduling.gates.rate import RateGate
 from greenworker.execution.scheduling.gates.task_controls import TaskControls
 from greenworker.execution.scheduling.scheduler import Scheduler
-from greenworker.execution.scheduling.stats import TaskStats
 from greenworker.execution.settlement import Settler
 from greenworker.execution.subprocesses import track_subprocesses
 from greenworker.green.aio.hub_calls import HubCalls
@@ -65,7 +63,7 @@ from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
 from greenworker.pool.base import PoolClosedError
 from greenworker.settings import Settings
-from greenworker.settings.baseline import has_fixed_concurrency, switches_as_in_celery
+from greenworker.settings.baseline import switches_as_in_celery
 from greenworker.settings.state import state_directory
 from greenworker.worker.failure_keeper import FailureKeeper
 from greenworker.worker.limits import WorkerLimits
@@ -263,11 +261,8 @@ class Execution:
 
     def _gates(self) -> Iterator[Gate]:
         """Yield the conditions for starting a task, in the order in which they are asked. Add new ones here."""
-        worker = self._worker
         yield self.task_controls
         yield self.poison_detector  # a quarantined task may wait long, and must hold nothing
-        if worker.settings.worker.has_auto_concurrency and worker.capabilities.green:
-            yield ConcurrencyGate(self._statistics, partial(worker.ledger.at, Stage.RUNNING), self._bring_forward)
         if names := {task.name for task in self.app.tasks.values() if task.runs_one_at_a_time}:
             yield OneAtATimeGate(names, self._is_limited)
         if self.database_gate is not None:
@@ -298,9 +293,7 @@ class Execution:
             yield self.host_limits.middleware
         if self.children is not None:
             yield self.children
-            yield self.children.examinations
-        if worker.isolation.watch is not None:
-            yield worker.isolation.watch
+            yield self.children.measures
         if self.limits.calls is not None:
             yield UniqueLocks(self.limits.calls, worker.clock)  # unlocks before anything reports the task as done
         yield self._statistics
@@ -321,11 +314,10 @@ class Execution:
         if not worker.capabilities.green:
             return None
         is_as_in_celery = worker.baseline.is_prefork_sized or worker.baseline.is_threaded
-        takes_turns = not (is_as_in_celery and has_fixed_concurrency(worker.settings))
-        return DatabaseGate(self._statistics, worker.clock, self._wake_scheduler, takes_turns=takes_turns)
+        return DatabaseGate(self._statistics, worker.clock, self._wake_scheduler, takes_turns=not is_as_in_celery)
 
     def _make_statistics(self) -> Statistics:
-        statistics = make_statistics(self._worker, self._is_limited, self.limits.scheduler_lock)
+        statistics = make_statistics(self._worker, self.limits.scheduler_lock)
         if self.host_limits is not None:
             statistics.host_waits = self.host_limits.arbiter.waits.report
         return statistics
@@ -386,7 +378,6 @@ class Execution:
             statistics=self._statistics,
             order=queue_order(worker),
             queue=None if self.fair is None else self.fair.queue,
-            baseline=worker.baseline.concurrency if worker.settings.worker.has_auto_concurrency else 0,
             make_pacer=partial(make_pacer, worker, self.early_acks.pending),
             reason_to_skip=executor.reason_to_skip,
             divert=self._divert,
@@ -434,9 +425,6 @@ class Execution:
 
     def _resume(self, request: Request) -> None:
         self.tasks.scheduler.resume(request)
-
-    def _bring_forward(self, stats: TaskStats, choose: Callable[[list[Request]], Request]) -> Request:
-        return self.tasks.scheduler.bring_forward(stats, choose)
 
     def _postpone(self, request: Request) -> None:
         self.tasks.dispatcher.postpone(request)
@@ -490,7 +478,6 @@ def _prepare_project(worker: WorkController, context: StartContext) -> None:
             TaskAttributes(worker.baseline.concurrency).intercept(tasks)
         RunOutput().intercept()
         attribute_jobs_to_submitters()
-    worker.isolation.watch_green_runs()
     if worker.capabilities.terminate:
         track_subprocesses()
     if uses_django():
@@ -509,7 +496,7 @@ def _prepare_project(worker: WorkController, context: StartContext) -> None:
 def _wants_startup_values(settings: Settings) -> bool:
     """Return whether the operator has asked for more of a process's state than Celery's pools of threads give."""
     keeps_context = settings.worker.keep_context and settings.origin("worker", "keep_context").is_set_by_operator
-    return bool(settings.task.begins_green or settings.worker.process_signals or keeps_context)
+    return bool(settings.task.thread_safe or settings.worker.process_signals or keeps_context)
 
 
 def _task_costs(worker: WorkController) -> TaskCosts:

@@ -1,47 +1,39 @@
-"""Sets up a worker's child processes, and reports where its tasks run and what has been found in them."""
+"""Sets up a worker's child processes, and reports where its tasks run."""
 
 from __future__ import annotations
 
 import logging
 import os
 import time
-from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, replace
-from functools import cached_property
+from dataclasses import replace
 from socket import socket
 from typing import TYPE_CHECKING, Any
 
 from greenworker.app.app import App
 from greenworker.app.limits import BUILTIN_PREFIX
 from greenworker.base.clock import Timer
+from greenworker.base.patterns import pattern_for
 from greenworker.base.resources import cpu_count, default_memory_budget
 from greenworker.base.shared_flag import SharedFlag
 from greenworker.base.shared_times import SharedTimes
 from greenworker.base.tree_memory import TreeMemory
 from greenworker.control.diagnosis.facts import TaskFacts
-from greenworker.control.diagnosis.vitals import StateFinding
 from greenworker.control.node import Children
 from greenworker.errors import GreenworkerError
-from greenworker.execution.isolation.advice.conflicts import WORKING_DIRECTORY, SharedState
 from greenworker.execution.isolation.children.allowance import ChildAllowance
 from greenworker.execution.isolation.children.fork_server import ForkServer
-from greenworker.execution.isolation.children.plan import IDLE_AUTO, plan_children
-from greenworker.execution.isolation.modes import FOR_PREFORK, Modes, name_ini_lines
+from greenworker.execution.isolation.children.plan import plan_children
+from greenworker.execution.isolation.modes import FOR_PREFORK, Modes
 from greenworker.execution.scheduling.stats import Statistics
 from greenworker.execution.scheduling.waits import CHILD, SLOT
 from greenworker.pool.base import Pool
 from greenworker.settings.baseline import Baseline, has_default_concurrency, has_fixed_concurrency, has_one_slot
-from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.named import GREEN, PROCESS
-from greenworker.watch.shared_state.hazards import Hazard, is_cleared
-from greenworker.watch.shared_state.source import ProjectCode
 from greenworker.worker.engine import Engine
 
 if TYPE_CHECKING:  # imported where they are used, because most workers with only green tasks need none of them
-    from greenworker.execution.isolation.advice.refreshes import Refresh
-    from greenworker.execution.isolation.advice.state_watch import WorkerWatch
     from greenworker.execution.isolation.children.process import ChildProcess
     from greenworker.execution.scheduling.gates.child import ChildGate
 
@@ -62,8 +54,6 @@ class Isolation:
         self.server: ForkServer | None = None  # set by the controller
         self.pool_has_sessions = SharedFlag()  # written by the pool of Django's connections, and read by children
         self.database_times = SharedTimes()  # written and read by each process's RefusalGuard
-        self.project = ProjectCode(getattr(task, "celery", task).__module__ for task in app.tasks.values())
-        self.watch: WorkerWatch | None = None
         self._app = app
         self._baseline = baseline
         self._restart = restart
@@ -74,10 +64,10 @@ class Isolation:
         is_for_green = self._is_default_green and modes.has_green_tasks
         self._plan = plan_children(settings, cores=cpu_count(), is_default_green=is_for_green)
         self.has_default_children = self._plan.is_default
+        self.children_follow_slots = self._plan.follows_slots and modes.has_children
         self.settings = self._with_slots_for_children(settings)
         self._gate: ChildGate | None = None
-        self._shared_state: SharedState | None = None  # ``make_gate`` sets this and the next
-        self._statistics: Statistics | None = None
+        self._statistics: Statistics | None = None  # ``make_gate`` sets it
 
     def _with_slots_for_children(self, settings: Settings) -> Settings:
         """Give each child a slot, unless the operator has set the slots. Without green tasks, more are of no use."""
@@ -85,8 +75,6 @@ class Isolation:
             return settings
         if not self.modes.has_green_tasks:
             slots = self._plan.most
-            if isinstance(settings.worker.concurrency, AutoSlots):
-                logger.warning("%s", IDLE_AUTO.format(slots))
         elif self.modes.has_children and not self._is_default_green:
             slots = max(settings.worker.concurrency, self._plan.most)
         else:
@@ -105,26 +93,18 @@ class Isolation:
     ) -> ChildGate | None:
         """Create the gate, or return None if all tasks are green."""
         self._statistics = statistics
-        self._shared_state = SharedState(self.project, timer, self._is_cleared, self._how_to_move)
-        if self._watches_green_runs():
-            from greenworker.execution.isolation.advice.state_watch import WorkerWatch
-
-            self.watch = WorkerWatch(self.project, self._shared_state.report)
         if self.server is None:
             return None
-        from greenworker.execution.isolation.advice.examinations import Examinations
         from greenworker.execution.isolation.children.pool import ChildPool
         from greenworker.execution.isolation.children.process import ChildServices
         from greenworker.execution.scheduling.gates.child import ChildGate
 
-        self._warn_of_split_refreshes()
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
         services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event, connect_child)
         self._gate = ChildGate(
             names=self.modes,
             pool=ChildPool(services, self.own_index if self.modes.has_green_tasks else None, self._is_kept),
             allowance=self._allowance(pool),
-            examinations=Examinations(self._plan.most, self._shared_state.report, can_examine=self.can_examine),
             timer=timer,
             restart=self._restart,
             first_children=self._first_children(),
@@ -191,7 +171,7 @@ class Isolation:
             return Children([], 0, 0, None)
         now = time.monotonic()
         held = [stats for stats in list(self._statistics.by_name.values()) if stats.held_by(now) in (CHILD, SLOT)]
-        waiting = sum(stats.waiting for stats in held if stats.task.name in self.modes)
+        waiting = sum(stats.waiting for stats in held if stats.name in self.modes)
         return Children(self._gate.pool.pids, self._gate.busy, waiting, self._gate.allowance.fitting)
 
     def describe(self) -> str | None:
@@ -204,144 +184,31 @@ class Isolation:
             tasks = f"{count} of the {self._app.tasks.own_count()} tasks"
         return f"up to {min(self._plan.most, self.settings.worker.slots.maximum)} process(es), for {tasks}"
 
-    # --- advice -----------------------------------------------------------------------------------------------------
-
-    @cached_property
-    def can_examine(self) -> bool:
-        """Whether this is a Celery project whose runs may be examined, on a Python that our readers understand."""
-        if self.settings.celery_pool is None or not self.settings.worker.watch_shared_state:
-            return False
-        from greenworker.execution.isolation.advice.self_check import check_readers
-
-        failure = check_readers()
-        if failure is not None:
-            logger.warning("%s. Shared state may go unnoticed. Upgrade greenworker, or use an older Python", failure)
-        return failure is None
-
-    def _watches_green_runs(self) -> bool:
-        """A project that only names its pool has always run its tasks side by side, and should pay for no watch."""
-        is_new_to_green = self._baseline.is_prefork or self.settings.task.begins_green or self.modes.has_children
-        return self.can_examine and self.modes.has_green_tasks and is_new_to_green
-
-    def watch_green_runs(self) -> None:
-        """Start looking for state that the tasks in the worker share."""
-        assert self._shared_state is not None
-        self._shared_state.watch()
-        if self.watch is not None:
-            self.watch.start()
-
-    def _is_cleared(self, hazard: Hazard) -> bool:
-        worker = self.settings.worker
-        is_watched = worker.watch_shared_state or hazard.expression.startswith(("os.environ", WORKING_DIRECTORY))
-        return not is_watched or is_cleared(hazard.expression, worker.shared_places)
-
-    @cached_property
-    def _refreshes(self) -> Sequence[Refresh]:
-        """Reading the code of all tasks takes a while, so a worker without children does it only on demand."""
-        from greenworker.execution.isolation.advice.refreshes import find_refreshes
-        from greenworker.execution.isolation.advice.self_check import check_readers
-
-        if not (self.can_examine or check_readers() is None):
-            return ()
-        found = find_refreshes({task.name: task for task in self._app.tasks.values()}, self.project)
-        return [each for each in found if not is_cleared(each.expression, self.settings.worker.shared_places)]
-
-    def _warn_of_split_refreshes(self) -> None:
-        refreshes = self._refreshes if self.can_examine else ()
-        split = {each.writer: each for each in refreshes if (each.writer in self.modes) != (each.reader in self.modes)}
-        for refresh in split.values():
-            logger.warning(
-                "Task %s. Only one of them runs green, so the change never reaches the other. Give both the same "
-                "isolation",
-                refresh.text,
-            )
-
-    def _how_to_move(self, task: str) -> str | None:
-        if task in self.modes:
-            return None
-        return f"To run it in child processes, {name_ini_lines(task, PROCESS)}"
+    # --- reports ----------------------------------------------------------------------------------------------------
 
     def advice(self, task: str) -> str:
         """Return a sentence for the warning that ``task`` has blocked the event loop, or "" if there is no advice."""
         if task not in self._app.tasks or task in self.modes:
             return ""
-        for refresh in self._refreshes:
-            if refresh.writer == task:
-                return f". {refresh.text}, so keep it in the worker, and split its work into shorter steps"
-        move = name_ini_lines(task, PROCESS)
-        return f". Unless it fills a cache in memory for other tasks, run it in child processes: {move}"
-
-    # --- reports ----------------------------------------------------------------------------------------------------
-
-    def shared_state(self) -> list[StateFinding]:
-        """Return the findings of the examination and of the watch."""
-        hazards = [] if self._shared_state is None else self._shared_state.hazards.all()
-        return [
-            StateFinding(
-                task=each.task,
-                expression=each.expression,
-                text=each.text,
-                fix=each.cure,
-                is_firm=each.is_firm,
-                needs_restart=each.needs_restart,
-                is_green=each.task not in self.modes,
-                is_isolated=each.task in self.modes and self.modes.of(each.task).is_own,
-            )
-            for each in hazards
-        ]
+        # One block may be a warm-up, so the advice has a condition.
+        return (
+            ". If it does that in most runs, and fills no cache in memory for other tasks, run it in child processes: "
+            f"add the lines '[task {pattern_for(task)}]' and 'isolation = {PROCESS}' to the worker's INI file"
+        )
 
     def tasks(self, names: Sequence[str]) -> dict[str, TaskFacts]:
-        """Return where these task names run, and what has been found in them."""
-        watched = Counter() if self.watch is None else self.watch.runs()
-        shares: dict[str, dict[str, bool]] = defaultdict(dict)
-        for each in self.shared_state():
-            shares[each.task][each.expression] = each.is_firm
-        refreshes = {each.writer: each.text for each in vars(self).get("_refreshes", ())}
+        """Return where these task names run, and the typical run of those in children."""
         tasks = {}
         for name in names:
             mode = self.modes.of(name)
-            facts = TaskFacts(
+            tasks[name] = TaskFacts(
                 isolation=mode.isolation,
                 has_own_isolation=mode.is_own,
                 in_children=mode.isolation == PROCESS,
                 is_in_children_by_default=mode == FOR_PREFORK,
-                watched_runs=watched[name] or None,
-                shares=shares[name],
-                refreshes=refreshes.get(name),
+                typical_run=None if self._gate is None else self._gate.measures.typical(name),
             )
-            tasks[name] = self._with_child_runs(name, facts) if facts.in_children else facts
         return tasks
-
-    def _with_child_runs(self, name: str, facts: TaskFacts) -> TaskFacts:
-        from greenworker.execution.isolation.advice.task_code import process_use
-
-        if self._gate is None:
-            return facts
-        examinations = self._gate.examinations
-        profile = examinations.profiles.get(name)
-        if profile is None:
-            return replace(facts, watched_runs=0 if self.can_examine else None)
-        obstacles = sorted(profile.obstacles.copy())
-        if self.can_examine:
-            if starter := process_use(self._app.tasks[name]):
-                obstacles.append(f"its code uses {starter}")
-            obstacles += self._refresh_obstacles(name)
-        runs = profile.runs
-        return replace(
-            facts,
-            # With the watch off this stays 0, so the doctor does not say that green threads suit the task.
-            watched_runs=None if self.settings.celery_pool is None else profile.examination.passed,
-            is_examined=profile.examination.is_complete,
-            obstacles=obstacles,
-            typical_run=[runs.cpu, runs.waited] if runs.cpu else None,
-            computes=examinations.computes(profile),
-        )
-
-    def _refresh_obstacles(self, name: str) -> list[str]:
-        for each in self._refreshes:
-            if name in (each.writer, each.reader) and each.writer in self.modes and each.reader in self.modes:
-                return [f"{each.text}, so they have to stay together"]
-        return []
 
     def info(self) -> dict[str, Any]:
         """Return the reply to ``inspect isolation``. ``tasks`` and ``green_tasks`` have the reason for each name."""
@@ -360,5 +227,4 @@ class Isolation:
             "busy": children.busy,
             "waiting": children.waiting,
             "fitting_children": children.fitting,
-            "shared_state": [asdict(each) for each in self.shared_state()],
         }

@@ -11,7 +11,6 @@ REDIS = Versions("redis", "4.3", "8.2")
 # Reasons that several rows have
 CAUGHT = "Tasks catch their errors, so their outcomes do not show an overload."
 COUNTS_NOTHING = "A client knows nothing of the calls of other clients and processes."
-FEW_LOGINS = "SSH servers drop logins beyond a few at once."
 LIMITED_CLIENT = "A client has 100 connections, however many tasks share it."
 OWN_CONNECTION = "A call without a shared client opens a connection of its own."
 POLLS_UNDER_LOCK = "It polls each idle connection while it holds its pool's lock, and a green poll yields."
@@ -24,9 +23,8 @@ BLOCKS = "Its waits block all tasks: give those that use it isolation = process"
 NO_REUSE = "reuse_connections has no effect on its calls: share one client between tasks"
 POOL_TIMEOUTS = "Tasks that share a client can fail with PoolTimeout: give it limits with a higher max_connections"
 SLOW_CLIENT = "A shared client takes more CPU time"
-UNOBSERVED = "Refusals that tasks catch do not lower their concurrency: set max_running if the service has a limit"
+UNOBSERVED = "Its calls are missing from inspect services, the metrics and the doctor"
 UNLIMITED_CALLS = "[host PATTERN] may not limit its calls: limit the tasks that make them, in [limit PATTERN]"
-UNLIMITED_LOGINS = "Nothing limits how many tasks log in to an SSH server at once: set max_running"
 UNTIMED = "The time of its queries counts as other time"
 
 ROWS = (
@@ -486,7 +484,7 @@ ROWS = (
         code="integrations/calls/http_client.py",
         in_children=True,
         patches={
-            "http.client:HTTPConnection": "getresponse putheader putrequest send",
+            "http.client:HTTPConnection": "getresponse putrequest send",
             "http.client:HTTPResponse": "_close_conn",
         },
         private_names={
@@ -567,8 +565,8 @@ ROWS = (
         kind=Kind.OBSERVER,
         installer="calls.smtp:install",
         change="Calls are observed.",
-        reason="Mail servers accept few connections from one client.",
-        loss="Nothing limits how many tasks use a mail server at once: set max_running",
+        reason=CAUGHT,
+        loss=UNOBSERVED,
         code="integrations/calls/smtp.py",
         in_children=True,
         patches={"smtplib:SMTP": "connect data docmd ehlo getreply helo login mail rcpt sendmail starttls"},
@@ -656,45 +654,6 @@ ROWS = (
         code="integrations/calls/limits.py",
         in_children=True,
         patches={"smtplib:SMTP": "close connect sendmail"},
-    ),
-    Row(
-        name="paramiko",
-        module="paramiko",
-        kind=Kind.OBSERVER,
-        installer="calls.ssh:install_paramiko",
-        change="Logins are observed.",
-        reason=FEW_LOGINS,
-        loss=UNLIMITED_LOGINS,
-        code="integrations/calls/ssh.py",
-        tested=Versions("paramiko", "3.4", "5.1"),
-        in_children=True,
-        patches={"paramiko:Transport": "start_client"},
-    ),
-    Row(
-        name="asyncssh",
-        module="asyncssh",
-        kind=Kind.OBSERVER,
-        installer="calls.ssh:install_asyncssh",
-        change="Logins are observed.",
-        reason=FEW_LOGINS,
-        loss=UNLIMITED_LOGINS,
-        code="integrations/calls/ssh.py",
-        tested=Versions("asyncssh", "2.14", "2.26"),
-        in_children=True,
-        patches={"asyncssh:SSHClientConnection": "connection_made"},
-    ),
-    Row(
-        name="redis_lock",
-        module="redis.lock",
-        kind=Kind.OBSERVER,
-        installer="calls.redis_lock:install",
-        change="The time under a `Lock` is observed.",
-        reason="Its timeout was chosen for a few waiting tasks.",
-        loss="More tasks than in prefork may wait for one lock, and give up: set max_running",
-        code="integrations/calls/redis_lock.py",
-        tested=REDIS,
-        in_children=True,
-        patches={"redis.lock:Lock": "acquire release"},
     ),
     Row(
         name="logging",

@@ -94,7 +94,7 @@ def or_zero(value: Any, kind: ValueKind[Any]) -> Any:
 
 
 def slots(value: Any, kind: ValueKind[Any]) -> Any:
-    """Read a concurrency. Celery's ``auto`` is not ours: it only changes how the default counts the cores."""
+    """Read a concurrency. Celery's ``auto`` only changes how the default counts the cores."""
     return None if is_auto(value) else or_none(value, kind)
 
 

@@ -29,9 +29,8 @@ from greenworker.celery_compat.config.settings import READ_BY_CELERY, TARGETS, f
 from greenworker.celery_compat.custom_schedulers import has_own_scheduler
 from greenworker.celery_compat.periodic_tasks import as_section
 from greenworker.settings import table
-from greenworker.settings.baseline import PREFORK
 from greenworker.settings.model import Settings
-from greenworker.settings.named import AUTO, PROCESS, LimitSettings, QueueSettings, RouteSettings
+from greenworker.settings.named import LimitSettings, QueueSettings, RouteSettings
 from greenworker.settings.printing import sections
 
 Remark = Callable[[str, str], None]  # called with a Celery setting's name and a remark about it
@@ -107,8 +106,6 @@ def _portable_settings(app: CeleryClient, remark: Remark) -> Settings:
         remark("task_queues", f"{alias} is a broadcast queue, which native greenworker apps do not support")
     names = tuple(aliases.get(name, name) for name in names)
     settings = replace(settings, worker=replace(settings.worker, queues=names))
-    if settings.celery_pool == PREFORK and settings.task.isolation == AUTO and not settings.task.begins_green:
-        settings = replace(settings, task=replace(settings.task, isolation=PROCESS))  # to an App, auto means green
     origins = dict(settings.origins)
     for key in (*TLS_FILES.values(), "tls_verify", *LAYOUT):
         row = table.ROW_BY_NAME["broker", key]

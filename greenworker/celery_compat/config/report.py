@@ -15,10 +15,10 @@ from greenworker.celery_compat.config.settings import (
     TARGETS,
     WITHOUT_EFFECT,
 )
-from greenworker.service.early_signals import term_means_quit
-from greenworker.settings.celery_defaults import CELERY_DEFAULT
+from greenworker.settings.baseline import THREAD_POOLS
+from greenworker.settings.celery_defaults import AUTO_ORIGINS, CELERY_DEFAULT
 from greenworker.settings.model import Settings
-from greenworker.settings.named import AUTO, GREEN
+from greenworker.settings.named import GREEN
 from greenworker.settings.printing import shown_values
 from greenworker.settings.urls import broker_of
 
@@ -50,14 +50,13 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
             "Tasks are acknowledged when they start (Celery's default), so running tasks are lost if this process "
             "dies. To have them redelivered, set task_acks_late = True in the project or [task] acks_late = yes"
         )
-    if term_means_quit() and settings.worker.has_auto_concurrency and not settings.task.acks_late:
+    if settings.origin("worker", "concurrency") in AUTO_ORIGINS and settings.celery_pool in THREAD_POOLS:
         yield (
-            "With REMAP_SIGTERM=SIGQUIT, each deploy loses the running tasks that were acknowledged early, and "
-            "automatic concurrency runs more of them than Celery would. Remove that variable, use acks_late, or pass -c"
+            "A concurrency of auto runs only one task per core, as in Celery. To run more at once, give -c the number "
+            "that your services take"
         )
     per_child = [key for key in ("max_tasks_per_child", "max_memory_per_child") if getattr(settings.worker, key)]
-    is_thread_safe = settings.task.isolation == AUTO and settings.task.begins_green
-    if per_child and (settings.task.isolation == GREEN or is_thread_safe):
+    if per_child and settings.task.isolation == GREEN:
         yield (
             f"{' and '.join(per_child)} {'apply' if per_child[1:] else 'applies'} only to tasks in child processes. "
             "For green tasks, use [worker] max_tasks and max_memory with [worker] processes"

@@ -21,11 +21,11 @@ from greenworker.base.resources import cpu_count
 from greenworker.celery_compat.config import conf, servers
 from greenworker.celery_compat.config.queues import with_queues
 from greenworker.errors import SettingsError
-from greenworker.settings.baseline import PATCHED_POOLS, PREFORK, has_one_slot
-from greenworker.settings.celery_defaults import CELERY_DEFAULT, CELERY_DEFAULTS
+from greenworker.settings.baseline import PATCHED_POOLS, PREFORK, asks_for_process
+from greenworker.settings.celery_defaults import AUTO_SETTING, CELERY_DEFAULT, CELERY_DEFAULTS
 from greenworker.settings.kinds import ValueKind
 from greenworker.settings.model import Origin, Settings
-from greenworker.settings.named import PROCESS, LimitSettings
+from greenworker.settings.named import LimitSettings
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.table import ROW_BY_NAME
 from greenworker.settings.worker import POOLS, PROCESS_POOLS
@@ -312,20 +312,19 @@ def _celery_pool(merged: _Merged, project: Any) -> str:
 def _add_concurrency(merged: _Merged, project: Any) -> None:
     """Choose Celery's concurrency. It counts the machine's cores, and a container's share only on request."""
     worker = merged.settings.worker
-    cores = cpu_count() if conf.is_auto(project.get("worker_concurrency")) else os.cpu_count() or 2
+    if conf.is_auto(project.get("worker_concurrency")):
+        cores, origin = cpu_count(), AUTO_SETTING
+    else:
+        cores, origin = os.cpu_count() or 2, CELERY_DEFAULT
     slots = 1 if worker.pool == "solo" else cores
-    merged.put("worker", "concurrency", max(slots, worker.processes or 1), CELERY_DEFAULT)
+    merged.put("worker", "concurrency", max(slots, worker.processes or 1), origin)
 
 
 def _add_isolation(merged: _Merged) -> None:
     """Choose the default isolation of tasks that were written for prefork."""
     settings = replace(merged.settings, origins=merged.origins)  # or the project's worker_concurrency would not count
-    if settings.celery_pool != PREFORK or not merged.is_unset("task", "isolation"):
-        return
-    asks_for_process = settings.worker.max_tasks_per_child == 1 or has_one_slot(settings)
-    if asks_for_process:
-        merged.put("task", "isolation", PROCESS, CELERY_DEFAULT)
-    else:
+    needs_consent = settings.celery_pool == PREFORK and not settings.task.thread_safe
+    if needs_consent or asks_for_process(settings):
         merged.put_default("task", "isolation")
 
 

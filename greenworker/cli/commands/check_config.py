@@ -10,6 +10,7 @@ from greenworker.app.loader import add_cwd_to_path
 from greenworker.base.catalog import guard
 from greenworker.base.resources import cpu_count
 from greenworker.cli.celery_flags import add_celery_flags
+from greenworker.cli.concurrency_check import check_auto_concurrency
 from greenworker.cli.django_project import uses_django_tasks
 from greenworker.cli.output import print_stderr, warn
 from greenworker.cli.pool_choice import NATIVE_POOL
@@ -24,11 +25,10 @@ from greenworker.cli.project import (
 from greenworker.cli.section_warnings import section_warnings
 from greenworker.cli.version_check import check_integrations, check_private_names
 from greenworker.errors import EXIT_CONFIG, EXIT_OK, SettingsError
-from greenworker.execution.isolation.children.plan import IDLE_AUTO, plan_children
+from greenworker.execution.isolation.children.plan import plan_children
 from greenworker.integrations.socketio import socketio_warnings
 from greenworker.settings.baseline import has_default_concurrency, has_fixed_concurrency
 from greenworker.settings.command_line import add_arguments, settings_from, settings_warnings
-from greenworker.settings.kinds import AutoSlots
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask
 
@@ -66,11 +66,14 @@ def run(namespace: argparse.Namespace) -> int:
         app = import_project(settings_from(namespace), namespace) if namespace.imports else None
         settings = project_settings("check-config", namespace) if app is None else app.settings
         _check_steps(settings, app)
-        settings, isolation_warnings = (settings, []) if app is None else _check_isolation(app)
+        for worker_settings in settings.by_worker.values() or [settings]:
+            check_auto_concurrency(worker_settings, app)
+        if app is not None:
+            settings = _with_own_pool(app)
     except SettingsError as error:
         print_stderr(f"{error}\n{_count(len(error.problems))}")
         return EXIT_CONFIG
-    warnings = [*settings.warnings, *settings_warnings(settings), *isolation_warnings]
+    warnings = [*settings.warnings, *settings_warnings(settings)]
     if app is not None:
         for worker_settings in settings.by_worker.values() or [settings]:
             check_private_names(worker_settings)
@@ -97,24 +100,21 @@ def _check_steps(settings: Settings, app: App | None) -> None:
         check_steps(settings, app, {} if app is None else project_steps(app))
 
 
-def _check_isolation(app: App) -> tuple[Settings, list[str]]:
-    """Return the settings with the worker's own pool and slots, and warnings. Raise SettingsError as it would."""
-    from greenworker.execution.isolation.modes import Modes  # imported lazily, like the next: only an import needs them
-    from greenworker.execution.isolation.saved_bars import check_saved_bars
+def _with_own_pool(app: App) -> Settings:
+    """Return the settings with the worker's own pool and slots."""
+    from greenworker.execution.isolation.modes import Modes  # imported lazily: only an import needs it
 
     settings = app.settings
     modes = Modes(app)
-    check_saved_bars(settings, modes)
     if modes.has_green_tasks or settings.by_worker:
-        return settings, []
+        return settings
     worker = settings.worker
     if settings.origin("worker", "pool").is_default:
         worker = replace(worker, pool=NATIVE_POOL)
     if not has_fixed_concurrency(settings) or has_default_concurrency(settings):
         whole = replace(settings, worker=replace(worker, processes=None))  # this command shows totals
         worker = replace(worker, concurrency=plan_children(whole, cores=cpu_count(), is_default_green=False).most)
-    is_auto = isinstance(settings.worker.concurrency, AutoSlots)
-    return replace(settings, worker=worker), [IDLE_AUTO.format(worker.concurrency)] if is_auto else []
+    return replace(settings, worker=worker)
 
 
 def _count(problems: int) -> str:

@@ -29,7 +29,7 @@ from greenworker.cli.terminal import Console
 from greenworker.control.checkup import mask_arguments
 from greenworker.control.diagnosis.model import LEVELS, OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
 from greenworker.control.diagnosis.rules import all_clears, check_deployment
-from greenworker.control.diagnosis.tasks import not_examined, summarize_tasks
+from greenworker.control.diagnosis.tasks import summarize_tasks
 from greenworker.control.diagnosis.wire import read
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, BrokerError, ResultsError, StateFolderError, UsageError
 from greenworker.settings.command_line import config_files
@@ -44,8 +44,9 @@ PROBE_ID = "00000000-0000-0000-0000-000000000000"  # a task id that has no resul
 
 DESCRIPTION = """\
 Check the broker, the result backend, the queues, the schedule and the workers, and name the fix for each finding. Also
-list which tasks mostly wait, block or share state, the isolation that suits each, and where their time goes. This
-changes nothing in the deployment. With --write, it proposes the settings for the next step, if any, in a new file."""
+list which tasks mostly wait or compute, the isolation that suits each, and where their time goes. This changes
+nothing in the deployment. With --write, it proposes the next step in a new file. Each setting there that needs your
+consent is a comment, which says what you would vouch for."""
 
 EPILOG = """\
 exit codes:
@@ -73,7 +74,7 @@ def run(namespace: argparse.Namespace) -> int:
     environ = dict(os.environ)  # the project's import may change it
     app = client_app("doctor", namespace, always_import=True)
     flags = _own_flags(namespace)
-    found, findings = _examine(app, namespace)
+    found, findings = _diagnose(app, namespace)
     findings = [_for_report(each, flags) for each in findings]
     findings += check_senders(app.settings, found.nodes, environ, namespace.timeout)
     findings.sort(key=lambda finding: LEVELS.index(finding.level))
@@ -85,7 +86,7 @@ def run(namespace: argparse.Namespace) -> int:
     if namespace.json:
         rows = [asdict(finding) for finding in findings]
         by_name = {task.name: task.as_json() for task in tasks}
-        print_json({"findings": rows, "tasks": by_name, "not_run": not_examined(found), "commands": commands})
+        print_json({"findings": rows, "tasks": by_name, "commands": commands})
     else:
         write_command = f"greenworker doctor{flags} --write next.ini" if changes and not commands else None
         doctor_report.print_gain(found, tasks, write_command)
@@ -93,7 +94,7 @@ def run(namespace: argparse.Namespace) -> int:
         doctor_report.print_time(tasks, flags)
         doctor_report.print_findings(findings)
         if commands:
-            _print_restart(namespace.write, changes, commands)
+            _print_restart(namespace.write, changes, commands, _left_out(found, proposals))
             if any(each.seen == next_step.WORKERS_DIFFER for each in proposals):
                 Console().print(f"{next_step.WORKERS_DIFFER}.")
         elif should_write:
@@ -103,7 +104,7 @@ def run(namespace: argparse.Namespace) -> int:
     return EXIT_PROBLEM if findings[-1].level == PROBLEM else EXIT_OK
 
 
-def _examine(app: App, namespace: argparse.Namespace) -> tuple[Deployment, list[Finding]]:
+def _diagnose(app: App, namespace: argparse.Namespace) -> tuple[Deployment, list[Finding]]:
     """Return the deployment, and the findings of the rules together with those on what could not be reached."""
     try:
         survey = deployment.take_survey(app, namespace)
@@ -259,14 +260,24 @@ def _write(path: Path, proposals: Sequence[Proposal], found: Deployment) -> list
     return sorted({next_step.command_line(setup, proposals, str(path)) for setup in setups})
 
 
-def _print_restart(path: Path, changes: Sequence[Proposal], commands: Sequence[str]) -> None:
-    if all(each.doubt for each in changes):
-        print(f"\nWrote {path}, in which everything is a comment. Only if you enable a setting there, restart with:")
-    elif all("systemctl" in each for each in commands):
-        print(f"\nWrote {path}. Review it, and add it to the service with:")
+def _left_out(found: Deployment, proposals: Sequence[Proposal]) -> list[str]:
+    """Return the flags and variables that the printed commands lack."""
+    return sorted({each for setup in next_step.setups(found) for each in next_step.overriding(setup, proposals)})
+
+
+def _print_restart(path: Path, changes: Sequence[Proposal], commands: Sequence[str], left_out: Sequence[str]) -> None:
+    print(f"\nWrote {path}.")
+    if not all(each.is_set for each in changes):
+        print(
+            "The settings that need your consent are behind a #. Read their comments, and switch on what you vouch for."
+        )
+    if all("systemctl" in each for each in commands):
+        print("After your review, add the file to the service with:")
     else:
-        print(f"\nWrote {path}. Review it, and restart the worker in its usual directory with:")
+        print("After your review, restart the worker in its usual directory with:")
     print("\n".join(map(one_line, commands)))
+    for each in left_out:
+        print(f"That leaves out {each}, which would override the file. Keep it if you leave its line behind the #.")
     if any(MASK in each for each in commands):
         print(f"Put your secret in the place of {MASK}.")
 

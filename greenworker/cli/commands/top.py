@@ -215,7 +215,7 @@ def _ask(control: Control, namespace: argparse.Namespace) -> Usage:
     for reply in replies.values():
         for name, costs in reply["tasks"].items():
             rates[name] += costs["runs"] / reply["seconds"]  # each node's figures cover a different time
-    in_children = {name for reply in replies.values() for name in reply.get("in_children", ())}
+    in_children = {name for reply in replies.values() for name in reply["in_children"]}
     tasks = summarize_costs(reply["tasks"] for reply in replies.values())
     return Usage(sorted(replies), tasks, rates, in_children, _host_waits(replies.values()))
 
@@ -224,7 +224,7 @@ def _host_waits(replies: Iterable[Mapping[str, Any]]) -> dict[str, dict[str, flo
     """Return the calls that wait on all nodes, and the wait on the worst one, starting with the longest."""
     hosts: dict[str, dict[str, float]] = defaultdict(lambda: {"waiting": 0, "wait_seconds": 0.0})
     for reply in replies:
-        for host, waits in reply.get("host_waits", {}).items():  # 0.11.0 has none
+        for host, waits in reply["host_waits"].items():
             hosts[host]["waiting"] += waits["waiting"]
             hosts[host]["wait_seconds"] = max(hosts[host]["wait_seconds"], waits["wait_seconds"])
     return dict(sorted(hosts.items(), key=lambda pair: -pair[1]["wait_seconds"]))

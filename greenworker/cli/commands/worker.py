@@ -52,7 +52,7 @@ usage: greenworker worker [-A APP] [-C FILE] [OPTIONS]
 to start a Celery project, go by the pool that it uses:
   greenworker worker -A proj
       prefork: keep your flags. Tasks run in child processes, and
-      greenworker doctor says which of them could run in green threads.
+      greenworker doctor says which of them would gain from green threads.
   greenworker worker -A proj -P gevent -c 500
       gevent or eventlet: keep your flags.
   greenworker worker -A proj -P threads -c 20
@@ -65,10 +65,10 @@ common options:
   --result-backend URL      where results are stored
   -Q, --queues NAMES        the queues to consume, separated by commas
   -I, --include MODULES     more modules that define tasks
-  -c, --concurrency N|auto  how many tasks run at once
+  -c, --concurrency N       how many tasks run at once
   --processes N|auto        how many worker processes run
   -P, --pool NAME           gevent, eventlet, threads or solo
-  --isolation MODE          where tasks run: auto, green or process
+  --isolation MODE          where tasks run: green or process
   --time-limit TIME         stop a task that runs for longer, such as 30s or 5m
   --soft-time-limit TIME    raise SoftTimeLimitExceeded in it instead
   -B, --beat                also send the periodic tasks

@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from greenworker.base.resources import cpu_count
 from greenworker.base.units import format_duration
 from greenworker.cli.celery_flags import add_celery_flags
 from greenworker.cli.installer.old_unit import OldUnit
@@ -138,6 +139,8 @@ def _worker_arguments(unit: str, words: Sequence[str]) -> list[list[str]]:
 def _add_nodes(plan: ServicePlan, nodes: Sequence[Sequence[str]]) -> None:
     """Add the flags of one worker, or a section [worker NAME] for each of several."""
     parsed = [_parse(plan, arguments) for arguments in nodes]
+    for flags in parsed:
+        _resolve_auto(plan, flags)
     first = flag_values(parsed[0])
     for flags in parsed:
         values = flag_values(flags)
@@ -149,6 +152,13 @@ def _add_nodes(plan: ServicePlan, nodes: Sequence[Sequence[str]]) -> None:
     for section, key in first:
         if (section, key) in LEFT_OUT or (len(nodes) > 1 and named_workers.KEYS.get(key) == section):
             del plan.sections[section][key]
+
+
+def _resolve_auto(plan: ServicePlan, flags: argparse.Namespace) -> None:
+    """Replace Celery's ``-c auto``, because an INI file takes only a number."""
+    if vars(flags).get("worker.concurrency", "").lower() == "auto":
+        vars(flags)["worker.concurrency"] = str(cpu_count())
+        plan.notes.append(f"-c auto means one task per core in Celery, so it has become concurrency = {cpu_count()}")
 
 
 def _parse(plan: ServicePlan, arguments: Sequence[str]) -> argparse.Namespace:

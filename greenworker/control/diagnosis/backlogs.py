@@ -34,11 +34,6 @@ BOTTLENECKS = {
     "starved": ("that the worker lacks CPU time", MORE_CPU),
     "stuck": ("that {task} does not finish", "give it a timeout; greenworker inspect stacks shows where it waits"),
     "rate": ("the rate_limit of {task}", "set a higher RATE with: greenworker control rate_limit {quoted} RATE"),
-    "limit": ("the concurrency limit of {task}", "greenworker inspect concurrency says what has set it"),
-    "memory": (
-        "the memory budget, which has no room for more of {task}",
-        "raise [worker] memory_budget, or add workers",
-    ),
     "quarantine": (
         "that runs of {task} take turns, because a worker crashed while they ran",
         "the workers' logs name the cause once it is found",
@@ -288,6 +283,6 @@ def _bottleneck_key(node: NodeVitals, task: TaskVitals, usual: float | None) -> 
         "database": "database" in signs,
         "slots": node.is_full or "slots" in signs,  # one may just have become free
         "children": task.in_children and node.waiting_for_child > 0,
-        **{key: key in signs for key in ("limit", "memory", "quarantine", "limit_store")},
+        **{key: key in signs for key in ("quarantine", "limit_store")},
     }
     return next((key for key in applies if applies[key]), None)

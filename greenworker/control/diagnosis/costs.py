@@ -60,10 +60,6 @@ class CostSummary:
         """The time that its runs would have taken with a core and the event loop to themselves."""
         return self.seconds - self.part("loop") - self.part("core")
 
-    @property
-    def computes(self) -> bool:
-        return self.runs >= MIN_RUNS and self.part("cpu") > self.unhindered_seconds / 2
-
 
 def summarize_costs(reports: Iterable[CostsByName]) -> list[CostSummary]:
     """Add up the reports of several nodes. The task name that has taken the most time comes first."""
@@ -97,26 +93,6 @@ def explain(task: CostSummary, green_tasks: Sequence[CostSummary], section: str 
         whom=f", mostly to {host}" if host_seconds > seconds / 2 else "",
         queries=_describe_queries(task),
     )
-
-
-def runs_per_core(task: CostSummary, typical_run: Sequence[float] | None) -> int | None:
-    """Like ``runs_at_once``, but return None unless the name is busy."""
-    return runs_at_once(task, typical_run) if task.runs >= BUSY_RUNS else None
-
-
-def runs_at_once(task: CostSummary, typical_run: Sequence[float] | None) -> int | None:
-    """Return how many runs at once would fill a core, or None unless the name mostly waits.
-
-    ``typical_run`` is the CPU time and the wait of a warm run in a child. Its CPU time is too high while most runs are
-    examined. The mean of all runs is too high if it includes imports. So the lower one counts.
-    """
-    if not task.runs or task.seconds < task.runs * MIN_RUN_TIME:
-        return None
-    mean_cpu = task.part("cpu") / task.runs
-    cpu, waited = typical_run or (mean_cpu, task.unhindered_seconds / task.runs - mean_cpu)
-    if mean_cpu:  # it is 0 without the time breakdown
-        cpu = min(cpu, mean_cpu)
-    return round(1 + waited / cpu) if 0 < cpu < waited else None
 
 
 def _describe_queries(task: CostSummary) -> str:

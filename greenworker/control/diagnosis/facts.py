@@ -9,18 +9,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field
 
 from greenworker.base.records import record
+from greenworker.execution.run_times import TypicalRun
 from greenworker.protocol.costs import CostsByName
 
 
 @record
 class Tally:
-    """How a task name's runs have gone: see ``scheduling/tally``. The keys of the counts are in losses.CONDITIONS."""
+    """How a task name's runs have gone: see ``scheduling/tally``."""
 
-    runs: Mapping[str, int] = field(default_factory=dict)
-    bad: Mapping[str, int] = field(default_factory=dict)
-    bursts: Mapping[str, int] = field(default_factory=dict)  # of bad runs
+    ended: int = 0
+    bad_runs: int = 0
     errors: Mapping[str, int] = field(default_factory=dict)  # the bad runs by their kind of error
-    refused: int = 0
     caught: int = 0
     for_customer: int = 0  # errors for one account or host, which do not make a run bad
     sign: str = ""  # an error that suggests a shared client
@@ -28,71 +27,30 @@ class Tally:
 
 
 @record
-class Limit:
-    """A limit on a task name's runs at once.
-
-    As ``TaskFacts.met_limit``, the worker has found it out, and ``reason`` says how. As ``TaskFacts.login_limit``, it
-    applies because the task connects to the server ``host``, and ``cause`` is "mail" or "ssh".
-    """
-
-    limit: int = 0
-    reason: str = ""
-    cause: str = ""
-    host: str = ""
-
-
-@record
-class MaxRunning:
-    count: int = 0
-    has_key: bool = False
-
-
-@record
 class TaskFacts:
     """A task name on one node."""
 
-    # Its settings. ``sections`` has the patterns of the [task] and the [limit] section that apply to it.
+    # Its settings. ``sections`` has the pattern of the [task] section that applies to it, under the key "task".
     isolation: str = ""  # green or process
     has_own_isolation: bool = False
     acks_late: bool = False
     time_limit: float | None = None
-    max_running: MaxRunning | None = None
     sections: Mapping[str, str | None] = field(default_factory=dict)
 
     # Where it runs
     in_children: bool = False
     is_in_children_by_default: bool = False  # no setting asks for that
-    refreshes: str | None = None  # a sentence on the global that it refreshes for other tasks
-
-    # Its examination. ``shares`` has each expression that its runs share, such as "client.api_key", and whether that
-    # finding is *firm*: the change cannot be meant for other tasks, so this task may move to another process.
-    watched_runs: int | None = None  # None if nothing watches its runs
-    is_examined: bool = False  # in a child, with enough successful runs
-    shares: Mapping[str, bool] = field(default_factory=dict)
-    obstacles: Sequence[
-        str
-    ] = ()  # the other reasons against green threads: see ``execution/isolation/advice/obstacles``
 
     # Its runs
     runs: int = 0
     runtime: float | None = None  # the mean of those that have succeeded
-    is_short: bool | None = None  # too short to block heavily, whatever it does
     tally: Tally | None = None
-    typical_run: Sequence[float] | None = None  # [CPU seconds, seconds of waiting] of a warm run in a child
-    computes: bool | None = None  # too much to gain from green threads; None until its runs in children show that
+    typical_run: TypicalRun | None = None
 
     # How it has blocked the event loop
     longest_block: float | None = None  # None if the pool has no event loop
     has_long_block: bool = False
-    blocks_heavily: bool = False  # so that it belongs in children
     blocks_at: str | None = None
-
-    # What has limited it
-    met_limit: Limit | None = None
-    login_limit: Limit | None = None
-    locks: Sequence[str] = ()  # in Redis
-    is_mostly_locked: bool = False
-    skips_at_lock: bool = False  # it holds its lock for longer than other runs wait for it, so they give up
 
 
 @record
@@ -104,18 +62,15 @@ class Setup:
     default_files: Sequence[str] = ()  # the INI files that it reads without -C
     task_settings: Mapping[str, str] = field(default_factory=dict)  # by "SECTION.key"
     name: str = ""  # of its section [worker NAME]
-    baseline: int = 0  # see settings/baseline
+    baseline: int = 0  # the tasks at once of one process
     processes: int | None = None
     cores: int = 1
     is_prefork: bool = False
-    is_fixed: bool = False  # its concurrency is a number or a range, and lower than ``auto`` could reach
     has_autoscale: bool = False
-    is_upper_limit: bool = False  # that number comes with --thread-safe, and so is what its services take
-    children: int | None = None  # [worker] children
+    children_follow_slots: bool = False  # a higher concurrency would also start more of them
     recycles_children: bool = False  # by max_tasks_per_child or max_memory_per_child
     may_grow: bool = False  # its flags do not ask for what green threads cannot give
     has_threads_pool: bool = False  # the operator has named it
-    has_limit_store: bool = True
     prefork_children: int = 0
     fitting_children: int | None = None  # in the memory budget
 

@@ -1,19 +1,21 @@
 """Words a *hold*: a backlog of tasks that mostly wait, and that only a default keeps from running more at once.
 
-The log, the doctor and the dashboard show this one finding. ``control/holds`` finds them.
+The log, the doctor and the dashboard show this one finding. ``control/holds`` finds them. Each fix says
+what its owner vouches for, as the doctor's file does.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
+from greenworker.control.diagnosis import consent
 from greenworker.control.diagnosis.model import WARNING, Deployment, Finding, format_sections, section_for
 from greenworker.control.diagnosis.vitals import Hold
 
 HELD = "held"  # a kind of finding
 DOCTOR = "greenworker doctor"
-USUAL_CALLS = 100  # The advice cannot know what a service takes, so it makes that a condition.
 CHILDREN_FACTOR = 4
+FLAGS = {"concurrency": "-c", "children": "--children"}
 
 IN_CHILDREN = "children"
 CHILD_COUNT = "child count"
@@ -50,19 +52,42 @@ def describe_hold(hold: Hold) -> Finding:
 
 def _fix(hold: Hold) -> str:
     if hold.default == IN_CHILDREN:
-        return f"to run it in green threads, review the file that this command writes:\n{DOCTOR} --write next.ini"
-    calls = min(USUAL_CALLS, hold.per_core)
+        return (
+            "green threads can run more at once, if you vouch that its runs can overlap, and that your services take "
+            f"the calls. This command writes the settings as comments, and says how to check both:\n{DOCTOR} --write "
+            "next.ini"
+        )
     if hold.default == ONE_AT_A_TIME:
-        lines = format_sections({section_for("limit", hold.task): {"max_running": calls}})
-        store = "" if hold.has_limit_store else ", which also needs [cluster] store_url"
-        return f"if its runs may overlap, add this to the worker's INI file{store}:\n{lines}"
+        return _fix_one_at_a_time(hold)
     if hold.default == CHILD_COUNT:
         total = _more_children(hold) * hold.processes
-        setting = f"children = {total} in [worker {hold.worker}]" if hold.worker else f"--children {total}"
-        return f"if the machine has the memory for {total} child processes, restart the worker with {setting}"
-    total = max(calls, 2 * hold.running) * hold.processes
-    setting = f"concurrency = {total} in [worker {hold.worker}]" if hold.worker else f"-c {total}"
-    return f"if your services take {total} calls at once, restart the worker with {setting}"
+        condition = f"{consent.services_take(total)}, and the machine has the memory for {total:,} child processes"
+        values = {"children": total}
+    else:
+        total = consent.proposed_concurrency(hold.running * hold.processes, hold.per_core * hold.processes)
+        condition = consent.services_take(total)
+        values = {"concurrency": total}
+        if hold.children is not None:  # or the other tasks would get as many children
+            values["children"] = hold.children
+    return f"if {condition}, restart the worker with {_as_setting(values, hold.worker)}. {consent.CHECK_SERVICES}"
+
+
+def _fix_one_at_a_time(hold: Hold) -> str:
+    calls = min(consent.USUAL_CALLS, hold.per_core)
+    lines = format_sections({section_for("limit", hold.task): {"max_running": calls}})
+    store = "" if hold.has_limit_store else ", which also needs [cluster] store_url"
+    return (
+        f"read the package's documentation. If the task's runs may overlap, and {consent.services_take(calls)}, add "
+        f"this to the worker's INI file{store}:\n{lines}"
+    )
+
+
+def _as_setting(values: Mapping[str, int], worker: str) -> str:
+    """Return the values as flags, or for a named ``worker`` as the keys of its section."""
+    if worker:
+        keys = " and ".join(f"{key} = {value}" for key, value in values.items())
+        return f"{keys} in [worker {worker}]"
+    return " ".join(f"{FLAGS[key]} {value}" for key, value in values.items())
 
 
 def _more_children(hold: Hold) -> int:

@@ -113,5 +113,5 @@ def _blocked(process: ProcessStatus) -> Finding:
         text += f", and {process.running - 1:,} other task(s) in it must wait"
     if not blocker.id:
         return Finding(PROBLEM, "processes", text, "", "blocked", process.name)
-    fix = f"give it isolation = process, in [{section_for('task', blocker.name)}]"
+    fix = f"if it does that in most runs, give it isolation = process, in [{section_for('task', blocker.name)}]"
     return Finding(PROBLEM, "processes", text, fix, "blocked", process.name, ("stack", blocker.id))

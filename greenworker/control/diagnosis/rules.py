@@ -88,7 +88,6 @@ RULES = (
     Rule(schedule.check_fault, for_doctor),
     Rule(stuck.check_long_runs),
     Rule(memory.check_memory, has_vitals, "memory", "No worker's memory keeps growing"),
-    Rule(workers.check_shared_state),
     Rule(workers.check_task_controls),
     # The workers' settings, and how their tasks have done since the start
     Rule(workers.check_files, has_facts, "files", "The open file limits suit the concurrency"),
@@ -105,7 +104,6 @@ RULES = (
         "No time limit exceeds consumer_timeout (30m unless a queue sets it)",
     ),
     Rule(losses.check_losses),
-    Rule(losses.check_locks),
     Rule(losses.check_receivers),
 )
 

@@ -16,7 +16,7 @@ FIRST_RUN_LIMIT = 5 * MINUTE  # until then, a task that has never succeeded may 
 USUAL_FACTOR = 2  # times a task's longest recent success
 HANGING_FACTOR = 10  # times that success, before a single run is reported even if no task waits for it
 MIN_WAIT = 5.0  # seconds; any task waits for a moment
-LIMITS = {"limit", "memory", "pool", "database"}  # what a task can wait for that only a finished run frees
+LIMITS = {"pool", "database"}  # what a task can wait for that only a finished run frees
 MORE_CPU = "raise the CPU limit, or move other programs off this machine. More tasks at once cannot help"
 
 

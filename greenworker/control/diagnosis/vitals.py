@@ -64,6 +64,7 @@ class Hold:
     queue: str = ""
     per_core: int = 0  # the runs at once that would fill a core
     processes: int = 1
+    children: int | None = None  # of all processes, if a higher concurrency would start more of them
     worker: str = ""  # the name of the section [worker NAME]
     has_limit_store: bool = True
 
@@ -85,20 +86,6 @@ class LongRun:
     name: str = ""
     seconds: float = 0.0
     timeout: float = 0.0
-
-
-@record
-class StateFinding:
-    """A finding of the examination. ``is_isolated`` means that ``isolation = process`` was chosen for the task."""
-
-    task: str = ""
-    expression: str = ""
-    text: str = ""
-    fix: str = ""
-    is_firm: bool = False
-    needs_restart: bool = False
-    is_green: bool = False
-    is_isolated: bool = False
 
 
 @record
@@ -160,7 +147,6 @@ class NodeVitals:
     holds: Sequence[Hold] = ()
     long_runs: Sequence[LongRun] = ()
     leaks: Mapping[str, Leak] = field(default_factory=dict)  # of the "worker" and of its "children"
-    shared_state: Sequence[StateFinding] = ()
     outages: Mapping[str, Refusals] = field(default_factory=dict)  # by host, like the next
     swallowed: Mapping[str, Refusals] = field(default_factory=dict)
     failing_hosts: FailingHosts = field(default_factory=FailingHosts)

@@ -10,12 +10,10 @@ import functools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import is_dataclass, replace
 from types import UnionType
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
-
-T = TypeVar("T")
+from typing import Any, get_args, get_origin, get_type_hints
 
 
-def read(kind: type[T], reply: Mapping[str, Any], *, defaults: Any = None) -> T:
+def read[T](kind: type[T], reply: Mapping[str, Any], *, defaults: Any = None) -> T:
     """Return the record ``kind`` with the values of ``reply``. Records within it are read in the same way.
 
     ``defaults`` is a record of that kind, whose values replace the class's own defaults.

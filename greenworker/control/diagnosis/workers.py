@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from greenworker.base.catalog.integrations import INTEGRATIONS
 from greenworker.base.units import MINUTE, format_duration
+from greenworker.control.diagnosis.behavior import TOO_FEW_RUNS
 from greenworker.control.diagnosis.facts import NodeFacts
 from greenworker.control.diagnosis.model import (
     OK,
@@ -39,22 +40,6 @@ EXHAUSTED = {
     "too many connections": "lower [worker] database_connections, or use a pool that waits for a free connection",
     "too many open files": "raise the open file limit",
 }
-
-
-def check_shared_state(found: Deployment) -> Iterator[Finding]:
-    """Report the lines at which tasks change state that they would share in green threads."""
-    reports = [report for node in found.vitals.values() for report in node.shared_state]
-    # Sort each task's reports from mild to grave: green is gravest, then not isolated, firm, and needing a restart.
-    reports.sort(key=lambda each: (each.task, each.is_green, not each.is_isolated, each.is_firm, each.needs_restart))
-    gravest = {(each.task, each.expression): each for each in reports}  # the last one wins
-    for each in gravest.values():
-        if each.is_isolated:
-            yield Finding(OK, "shared state", f"{each.text}, but it has isolation = process")
-        elif each.is_green:
-            fix = f"{each.fix}. To run it in child processes, set:\n{ini_lines(each.task, PROCESS)}"
-            yield Finding(WARNING, "shared state", each.text, fix, "shared_state", each.task)
-        else:  # it does no harm in a child, so the dashboard and the alerts leave it out
-            yield Finding(WARNING, "shared state", f"{each.text}, so keep it in child processes", each.fix)
 
 
 def check_lost_nodes(found: Deployment) -> Iterator[Finding]:
@@ -164,13 +149,19 @@ def check_blocking(found: Deployment) -> Iterator[Finding]:
             yield Finding(WARNING, "blocking", f"{task.name} kept other tasks from running for {block}", _unblock(task))
         elif facts.has_long_block and IMPORTING in (facts.blocks_at or ""):
             yield Finding(WARNING, "blocking", f"{task.name} blocked once for {block}", IMPORT_ADVICE)
+        elif facts.has_long_block:
+            yield Finding(WARNING, "blocking", f"{task.name} has blocked for up to {block}", _rare_block(task))
+
+
+def _rare_block(task: TaskSummary) -> str:
+    if task.behavior == TOO_FEW_RUNS:
+        return "that may have been a warm-up, so ask the doctor again after a few more runs"
+    return "its usual runs do not. Move a warm-up to the worker's start, or split that work into shorter steps"
 
 
 def _unblock(task: TaskSummary) -> str:
     if IMPORTING in (task.facts.blocks_at or ""):
         return f"{IMPORT_ADVICE}, and then ask the doctor again"
-    if task.facts.refreshes:
-        return f"{task.facts.refreshes}, so keep it in the worker, and split its work into shorter steps"
     return (
         "unless it fills a cache in memory for other tasks, run it in child processes, each of which takes about as "
         f"much memory as the worker:\n{ini_lines(task.name, PROCESS)}"
@@ -178,9 +169,7 @@ def _unblock(task: TaskSummary) -> str:
 
 
 def check_isolation(found: Deployment) -> Iterator[Finding]:
-    """Say why tasks should stay in children, and whether the children suffice."""
-    for name, obstacle in sorted({(name, each) for name, task in found.task_facts() for each in task.obstacles}):
-        yield Finding(OK, "isolation", f"{name} should stay in child processes: {obstacle}")
+    """Say whether the children suffice."""
     for name, node in found.facts.items():
         setup = node.setup
         if setup and setup.fitting_children and setup.fitting_children < setup.prefork_children:

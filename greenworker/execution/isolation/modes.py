@@ -11,29 +11,24 @@ from greenworker.app.app import App
 from greenworker.app.limits import BUILTIN_PREFIX
 from greenworker.app.send.routes import find_pattern
 from greenworker.base.patterns import pattern_for
-from greenworker.settings.baseline import PREFORK
-from greenworker.settings.named import AUTO, GREEN, PROCESS, TaskPatternSettings
+from greenworker.settings.baseline import PREFORK, asks_for_process
+from greenworker.settings.named import GREEN, PROCESS, TaskPatternSettings
 
 MAP_TASKS = ("celery.map", "celery.starmap")  # ``chunks`` sends these too
 
 
 class Mode(NamedTuple):
-    """``isolation`` is GREEN or PROCESS. It ``is_stated`` if a setting has that value, and no default has led to it."""
+    """``isolation`` is GREEN or PROCESS."""
 
     isolation: str
     reason: str
-    is_stated: bool = False
     is_own: bool = False  # the task's option or its section has decided
-
-    @property
-    def is_declared_safe(self) -> bool:
-        return self == THREAD_SAFE
 
 
 FOR_PREFORK = Mode(PROCESS, "the project was written for prefork")
 ASKS_FOR_PROCESS = Mode(PROCESS, "-c 1 or max_tasks_per_child = 1 asks for a process")
 ONE_PROCESS = Mode(GREEN, "the project runs its tasks in one process")
-THREAD_SAFE = Mode(GREEN, "--thread-safe or begins_green is set")
+THREAD_SAFE = Mode(GREEN, "thread_safe is set")
 RUNS_OTHER_TASKS = Mode(PROCESS, "it runs the code of other tasks, and some of those need a child process")
 LIKE_OWN_TASKS = "so do all of the project's tasks"
 
@@ -45,7 +40,7 @@ class Modes:
         """Without ``may_fork``, all tasks run in the worker."""
         self._app = app
         self._may_fork = may_fork
-        self.default = self._resolve(None, app.settings.task.begins_green)
+        self.default = self._resolve(None, app.settings.task.thread_safe)
         own = {name: self._configured(name) for name in app.tasks if not name.startswith(BUILTIN_PREFIX)}
         places = {mode.isolation for mode in own.values()} or {self.default.isolation}
         built_in = [name for name in (*app.tasks, *app.tasks.builtin) if name not in own]
@@ -64,9 +59,9 @@ class Modes:
     def _configured(self, name: str) -> Mode:
         section = self._section(name)
         isolation = section.isolation or self._app.tasks[name].given.get("isolation")
-        if section.begins_green is None:
-            return self._resolve(isolation, self._app.settings.task.begins_green)
-        mode = self._resolve(isolation, section.begins_green)
+        if section.thread_safe is None:
+            return self._resolve(isolation, self._app.settings.task.thread_safe)
+        mode = self._resolve(isolation, section.thread_safe)
         return mode._replace(is_own=True) if mode == FOR_PREFORK else mode
 
     def _section(self, name: str) -> TaskPatternSettings:
@@ -82,11 +77,11 @@ class Modes:
         settings = self._app.settings
         if not self._may_fork:
             return ONE_PROCESS
-        isolation = own or settings.task.isolation
-        is_set = own is not None or settings.origin("task", "isolation").is_set_by_operator
-        if is_set and isolation != AUTO:
-            return Mode(isolation, f"isolation = {isolation}", is_stated=True, is_own=own is not None)
-        if isolation == PROCESS:
+        if own is not None:
+            return Mode(own, f"isolation = {own}", is_own=True)
+        if settings.origin("task", "isolation").is_set_by_operator:
+            return Mode(settings.task.isolation, f"isolation = {settings.task.isolation}")
+        if asks_for_process(settings):
             return ASKS_FOR_PROCESS
         if is_thread_safe:
             return THREAD_SAFE
@@ -95,7 +90,7 @@ class Modes:
     def _built_in(self, name: str, places: set[str]) -> Mode:
         """``places`` are those of the project's tasks."""
         section = self._section(name)
-        if section.isolation or section.begins_green is not None:
+        if section.isolation or section.thread_safe is not None:
             return self._configured(name)
         if name in MAP_TASKS and PROCESS in places:
             return RUNS_OTHER_TASKS
@@ -107,8 +102,3 @@ class Modes:
 def ini_lines(name: str, isolation: str) -> str:
     """Return the section that sets a task's isolation."""
     return f"[task {pattern_for(name)}]\nisolation = {isolation}"
-
-
-def name_ini_lines(name: str, isolation: str) -> str:
-    """Like ``ini_lines``, for the log, which keeps each message on one line."""
-    return f"add the lines '[task {pattern_for(name)}]' and 'isolation = {isolation}' to the worker's INI file"

@@ -148,7 +148,6 @@ class LookAhead:
         self._received: dict[str, int] = {}  # by task name, at the last review
         self._ended: deque[tuple[float, dict[str, int]]] = deque()  # samples, by task name
         self._now = 0.0
-        self._is_strict = False
 
     def review(
         self,
@@ -160,13 +159,8 @@ class LookAhead:
         free_slots: int,
         count_unsettled: Callable[[], Mapping[str, int]],
         can_hand_back: Callable[[str], bool],
-        is_strict: bool,
     ) -> Plan:
-        """``prefetch`` is the current count, which ``is_full`` if it is used up. The two functions are slow.
-
-        With ``is_strict``, the worker is to hold only what may run, and does not look ahead.
-        """
-        self._is_strict = is_strict
+        """``prefetch`` is the current count, which ``is_full`` if it is used up. The two functions are slow."""
         self._now = now
         self._sample(backlogs)
         by_queue: defaultdict[str, list[Backlog]] = defaultdict(list)
@@ -194,8 +188,6 @@ class LookAhead:
             self._limit(queue, max(1, unsettled().get(queue, 0) + room), next_prefetch, plan)
         largest = max([row.size for rows in held.values() for row in rows], default=0)
         plan.extra = min(plan.extra, MAX_LOOK_AHEAD, self._max_bytes // max(1, largest))
-        if is_strict:
-            plan.extra = 0
         self._received = {row.task: row.received for row in backlogs}
         return plan
 
@@ -246,8 +238,6 @@ class LookAhead:
         """Return how many of a name's tasks will start in ``seconds``. Starts would overstate that as a pool fills."""
         fitting = self._max_bytes // max(1, row.size)
         least = MIN_RETURNABLE if self._returning is Returning.RELEASE else MIN_KEPT
-        if self._is_strict:
-            least = 1
         return max(1, min(fitting, max(least, row.running // RUNNING_DIVISOR, round(self._rate(row) * seconds))))
 
     def _wanted(self, row: Backlog) -> int:
@@ -310,7 +300,7 @@ class LookAhead:
         if has_rate and free_slots and not self._is_fixed:
             wanted = max(free_slots, MIN_KEPT)  # Everything has to pass by search, and a few slots would stand idle.
         limit = min(MAX_FOUND, wanted - sum(row.waiting for row in starting))
-        if self._is_strict or limit <= 0 or all(row.held_by in {None, SLOT} for row in stuck):
+        if limit <= 0 or all(row.held_by in {None, SLOT} for row in stuck):
             return
         rooms = {row.task: self._count_missing(row, room) for row in stuck}
         rooms |= {row.task: 0 for row in stuck if (row.task, row.queue) in plan.returns}  # those must come first

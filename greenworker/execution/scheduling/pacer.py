@@ -171,7 +171,7 @@ class LoopPacer(Pacer):
         return cost <= slack
 
     def fills_loop(self, stats: TaskStats, now: float) -> bool:
-        return now - stats.started_at < LOOP_LAG.of(stats.task.name)
+        return now - stats.started_at < LOOP_LAG.of(stats.name)
 
     def add(self, stats: TaskStats) -> None:
         if not stats.starting:
@@ -184,7 +184,6 @@ class LoopPacer(Pacer):
             return
         for stats in self._names:
             stats.starting = 0
-            stats.peak = max(stats.peak, stats.task.running)
         if was_idle and has_more:
             self._began_at = self._now()
             self._began_cpu = time.thread_time()

@@ -4,7 +4,6 @@ Rules:
 
 * The most urgent request (``queue``) that passes all gates (``gates/``) is next, once a slot is free and the event loop
   has time for it (``pacer``). A request that a gate holds keeps back only the later ones of its own task name.
-* While fewer tasks run than the baseline, no adaptive limit holds a request.
 * A waiting request has no slot, is not acked, and its time limits are not running.
 * A revoked or expired request passes no gates. It still needs a slot, because storing its result may block.
 """
@@ -20,7 +19,6 @@ from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 from greenworker.base.clock import Clock, Timer
-from greenworker.execution.auto_concurrency.task_state import TaskState
 from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.gates.base import Divert, Gate, Suspend
@@ -72,7 +70,6 @@ class Scheduler:
         statistics: Statistics,
         order: QueueOrder,
         queue: WaitingQueue | None = None,
-        baseline: int = 0,
         make_pacer: Callable[[StartBatch], Pacer],
         reason_to_skip: Callable[[Request], Outcome | None],
         divert: Callable[[Request, Divert], None],
@@ -89,7 +86,6 @@ class Scheduler:
         self._pool = pool
         self._perform = perform
         self._gates = tuple(gates)
-        self._baseline = baseline
         self._pacer = make_pacer(self._start_batch)
         self._reason_to_skip = reason_to_skip
         self._divert = divert
@@ -99,7 +95,7 @@ class Scheduler:
         self._end_run = self._on_run_end  # bound once, since every run refers to it
         self._lock = lock  # guards everything below, the statistics and the gates
         self._queue = queue or WaitingQueue(order)
-        self._skipped = TaskStats(TaskState("", None))  # stands in for the names of requests that will not run
+        self._skipped = TaskStats("")  # stands in for the names of requests that will not run
         self._suspended: dict[Request, Suspension] = {}
         self._claims: set[Request] = set()  # the suspended requests that have a claim to a slot
         self.waiting_for_starts = 0  # the suspended requests whose start a rate per key has reserved
@@ -147,14 +143,6 @@ class Scheduler:
             for request in requests:
                 self.remove(request)
             return requests
-
-    def bring_forward(self, stats: TaskStats, choose: Callable[[list[Request]], Request]) -> Request:
-        """Move one of a task name's waiting requests to the front of its line, and return it."""
-        with self._lock:
-            request = choose([each for line in self._queue.lines() if line.stats is stats for each in line])
-            self._queue.remove(request)
-            self._queue.add(request, stats, is_first=True)
-            return request
 
     def resume(self, request: Request) -> None:
         """End a request's suspension. Does nothing if it has been removed meanwhile."""
@@ -264,30 +252,6 @@ class Scheduler:
             others = [_backlog(each, each.queue, now) for each in self.statistics.by_name.values() if not each.waiting]
             return [*rows.values(), *others]
 
-    def capacity(self, *, is_prefetch_full: bool, for_any_name: bool = False) -> int:
-        """Return how many tasks may run at present, of the names that are here, but at most twice those that are.
-
-        The backlog of a worker that takes no more than that is on the broker, so this does the gates' periodic work.
-        With ``for_any_name``, the number holds whichever of those names the next messages have.
-        """
-        with self._lock:
-            now = self._now()
-            self.statistics.is_prefetch_full = is_prefetch_full
-            if is_prefetch_full and not self._is_checking:
-                for gate in self._gates:
-                    gate.check(now)
-            capacity = 0
-            least_room = self._pool.size
-            for name, stats in self.statistics.by_name.items():
-                here = stats.task.running + stats.waiting
-                if here:
-                    rooms = [gate.room(stats, now) for gate in self._gates if gate.names is None or name in gate.names]
-                    capacity += min(2 * here, stats.task.running + max(0, min(rooms)))
-                    least_room = min(least_room, *rooms)
-            if for_any_name:
-                return min(capacity, self._pool.busy + max(0, least_room))
-            return capacity
-
     def rate_backlogs(self) -> dict[tuple[str, str], int]:
         """Return the numbers of requests that wait for a rate limit, by task name and queue."""
         with self._lock:
@@ -295,14 +259,14 @@ class Scheduler:
             counts: dict[tuple[str, str], int] = {}
             for line in self._queue.lines():
                 if line.stats.held_by(now) is RATE:
-                    key = line.stats.task.name, line.lane[0]
+                    key = line.stats.name, line.lane[0]
                     counts[key] = counts.get(key, 0) + self._queue.staying(line)
             return counts
 
     def message_sizes(self) -> dict[tuple[str, str], int]:
         """Return the bytes of the least urgent message, which stands for all of them, by task name and queue."""
         with self._lock:
-            return {(line.stats.task.name, line.lane[0]): line[-1].delivery.size for line in self._queue.lines()}
+            return {(line.stats.name, line.lane[0]): line[-1].delivery.size for line in self._queue.lines()}
 
     # --- starting ---------------------------------------------------------------------------------------------------
 
@@ -360,7 +324,7 @@ class Scheduler:
         if gates:
             for gate in gates:
                 answer = gate.acquire(request, stats, batch)
-                if answer is not None and not self._is_overruled(answer):
+                if answer is not None:
                     return self._hold(request, stats, answer, batch.now)
             for gate in gates:
                 gate.on_start(request, stats, batch)
@@ -373,16 +337,11 @@ class Scheduler:
         self._pool.submit_run(run)
         return True
 
-    def _is_overruled(self, answer: Wait | Suspend | Divert) -> bool:
-        """Return whether the baseline lets a request pass a gate that objects."""
-        is_adaptive = isinstance(answer, Wait) and answer.is_adaptive
-        return is_adaptive and self._pool.busy + len(self._claims) < self._baseline
-
     def _gates_for(self, request: Request, stats: TaskStats, batch: Batch) -> list[Gate]:
         """Return the gates that concern a request. Those of first deliveries are kept for the rest of the batch."""
         if stats is self._skipped:
             return []
-        gates = [gate for gate in self._gates if gate.names is None or stats.task.name in gate.names]
+        gates = [gate for gate in self._gates if gate.names is None or stats.name in gate.names]
         if request.returned:
             return gates
         gates = [gate for gate in gates if not gate.redeliveries_only]
@@ -423,7 +382,7 @@ class Scheduler:
         with self._lock:
             self.statistics.on_ended(run)
             if self._pool.pending:
-                can_wait_for_idle_loop = self._pacer.is_watching and run.stats.task.running
+                can_wait_for_idle_loop = self._pacer.is_watching and run.stats.running
                 if not can_wait_for_idle_loop:
                     self._wake()
 
@@ -464,15 +423,14 @@ class Scheduler:
 
 
 def _backlog(stats: TaskStats, queue: str, now: float) -> Backlog:
-    task = stats.task
     return Backlog(
-        task=task.name,
+        task=stats.name,
         queue=queue,
         waiting=0,
         held_by=stats.held_by(now),
         waited=0.0,
         size=0,
-        running=task.running,
+        running=stats.running,
         received=stats.received,
         ended=stats.ended,
         awaits_results=bool(stats.awaits_results),

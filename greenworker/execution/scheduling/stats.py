@@ -11,15 +11,14 @@ from typing import Any
 
 from greenworker.base.clock import Clock
 from greenworker.base.observations import CallEnded, Observation, ReceiverFailed, ResultAwaited
-from greenworker.execution.auto_concurrency.database import DatabaseLimit
-from greenworker.execution.auto_concurrency.policy import SUCCESS, ConcurrencyPolicy, Observed, Verdict
-from greenworker.execution.auto_concurrency.task_state import TaskState
-from greenworker.execution.isolation.advice.symptoms import Symptom, symptom_of
+from greenworker.execution.calls.callers import Caller
+from greenworker.execution.calls.counts import CallCounts, Observed
 from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, TimedOut
 from greenworker.execution.request import Request
-from greenworker.execution.scheduling.memory_watch import MemoryWatch
+from greenworker.execution.scheduling.database_turns import DatabaseLimit
 from greenworker.execution.scheduling.sampling import Sampler
+from greenworker.execution.scheduling.symptoms import Symptom, symptom_of
 from greenworker.execution.scheduling.tally import RunTally
 from greenworker.execution.scheduling.waits import RATE, Wait
 from greenworker.pool.slots import JobRun
@@ -37,8 +36,8 @@ DATABASE_MEMORY = 20  # after this many runs without the database, a task name n
 POOL_MEMORY = 20
 # A task name counts as waiting for other tasks' results until its running tasks, and this many more, have ended.
 RESULT_MEMORY = 20
-NAME_SHARE = 0.95  # the largest share of the slots that one task name gets with ``concurrency = auto``
 MAX_OBSERVATIONS = 100_000  # bounds the observations from native threads that wait for the hub's thread to apply them
+NO_WAITS = {"waiting": 0, "wait_seconds": None, "limit": None, "reason": ""}  # see HostWaits
 
 
 class TaskStats:
@@ -47,18 +46,19 @@ class TaskStats:
     Times are monotonic. Any thread may change the counts of tasks that are in the database or wait for a pool.
     """
 
-    def __init__(self, task: TaskState) -> None:
-        self.task = task  # the adaptive limits' view, which has the number of running tasks
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.caller = Caller(name)
         # Written by the scheduler
         self.queue = ""  # the queue of its latest request
         self.received = 0  # requests, in total
         self.ended = 0  # runs, in total
         self.tally = RunTally()
         self.sampler = Sampler()
+        self.running = 0
         self.waiting = 0
         self.asking = 0  # requests that are suspended briefly, with a claim to a slot
         self.starting = 0  # requests in the batch that is being put together
-        self.peak = 0  # the most tasks that have run at once, before that batch
         self.started_at = 0.0
         self._wait: Wait | None = None
         self._wait_at = -math.inf
@@ -107,26 +107,22 @@ class TaskRun(JobRun):
         "database_since",
         "database_time",
         "database_uses",
-        "is_above_baseline",
-        "number",
+        "has_failed",
+        "has_succeeded",
         "observed",
         "pool_waits",
         "request",
-        "running_at_start",
         "statistics",
         "stats",
         "symptom",
-        "verdict",
     )
 
     request: Request | None
     stats: TaskStats
     statistics: Statistics
-    running_at_start: int  # how many tasks of its name were running, including this one
-    number: int  # its position among the runs of its name
-    is_above_baseline: bool  # at its start, counting the tasks of all names
     symptom: Symptom | None
-    verdict: Verdict
+    has_succeeded: bool  # a run that was revoked or requeued has neither succeeded nor failed
+    has_failed: bool
     observed: Observed | None
     pool_waits: int
     database_since: float
@@ -136,10 +132,10 @@ class TaskRun(JobRun):
     def on_pool_wait(self, change: int) -> None:
         """Note that its task begins (1) or ends (-1) a wait for a library's connection pool, in any thread."""
         if self.request is not None:
-            self.statistics.connection_users.add(self.stats.task.name)
+            self.statistics.connection_users.add(self.stats.name)
             self.pool_waits += change
             self.stats.pool_waiters += change
-            self.stats.meets_full_pool = POOL_MEMORY + self.stats.task.running
+            self.stats.meets_full_pool = POOL_MEMORY + self.stats.running
 
     def observe(self, seen: Observation) -> None:
         """Record what a hook has seen its task do. Any thread may call this."""
@@ -147,90 +143,56 @@ class TaskRun(JobRun):
 
 
 class Statistics(Middleware):
-    """The figures of all task names. It passes them on to ``policy``, the rules of ``concurrency = auto``.
+    """The figures of all task names, and in ``calls`` those of the hosts that they call.
 
     As middleware it notes which runs have not ended well. Otherwise the scheduler calls it, with its lock.
     """
 
-    def __init__(
-        self,
-        policy: ConcurrencyPolicy,
-        measure_memory: Callable[[], int],
-        clock: Clock,
-        slots: int,
-        *,
-        is_green: bool,
-        lock: AbstractContextManager[Any] | None = None,
-    ) -> None:
-        """``lock`` is the scheduler's. Hold it to read ``policy``, which the slots of a native pool change."""
+    def __init__(self, clock: Clock, *, is_green: bool, lock: AbstractContextManager[Any] | None = None) -> None:
+        """``lock`` is the scheduler's. Hold it to read ``calls``, which the slots of a native pool change."""
         self.lock = lock or nullcontext()
-        self.policy = policy
-        self.memory = MemoryWatch(policy, measure_memory)
+        self.calls = CallCounts()
         self.by_name: dict[str, TaskStats] = {}  # no more than there are registered tasks
         self.connection_users: set[str] = set()  # the names that have used the database or waited for a pool
-        self.is_prefetch_full = False  # tasks may be waiting on the broker for a limit: see Scheduler.capacity
         self.hub_thread = threading.get_native_id() if is_green else None
-        self.baseline = slots  # the tasks at once that are known to be safe; set by the worker
         self.host_waits: Callable[[], dict[str, dict[str, Any]]] = dict  # see HostWaits; set by the worker
         self.samples = False  # whether it is enough to measure some of a busy name's runs; set by the worker
-        self._running = 0
-        self._max_running = math.ceil(slots * NAME_SHARE)
         self._now = clock.monotonic
         self._observations: deque[tuple[TaskRun, Observation, float]] = deque(maxlen=MAX_OBSERVATIONS)
 
     def add_name(self, name: str) -> TaskStats:
-        if self.policy.is_limiting:
-            self.memory.check(self._now())  # measure the memory before its tasks take any
-        task = self.policy.add_task(name, self._max_running)
-        stats = TaskStats(task)
+        stats = TaskStats(name)
         self.by_name[name] = stats
         return stats
-
-    def limits(self) -> dict[str, dict[str, Any]]:
-        """Return the limit, running, waiting and reason of each task name that has run with ``concurrency = auto``."""
-        limits = {}
-        for name, stats in list(self.by_name.items()):
-            if stats.task.limit is not None:
-                limit, cause, reason = self.policy.explain(stats.task, self._now())
-                counts = {"limit": limit, "running": stats.task.running, "waiting": stats.waiting}
-                limits[name] = {**counts, "cause": cause, "reason": reason}
-        return limits
 
     def services(self) -> dict[str, dict[str, Any]]:
         """Return what has been observed of the busiest hosts that tasks call, and the waits for their limits."""
         waits = self.host_waits()
         with self.lock:
             self.apply_observations()
-            rows = self.policy.services(self._now(), also=waits)
+            rows = self.calls.services(self._now(), also=waits)
         for host, row in rows.items():
-            automatic = {} if row["limit"] is None else {"reason": row["reason"]}
-            row.update(waits.get(host, {"waiting": 0, "wait_seconds": None}) | automatic)
+            row.update(waits.get(host, NO_WAITS))
         return rows
 
     # --- during a run -----------------------------------------------------------------------------------------------
 
     def on_started(self, run: TaskRun, stats: TaskStats, now: float) -> None:
-        task = stats.task
-        task.running += 1
+        stats.running += 1
         stats.started_at = now
         run.request = run.subject
         run.stats = stats
         run.statistics = self
-        run.running_at_start = task.running
-        self._running += 1
-        run.is_above_baseline = self._running > self.baseline
         run.symptom = None
-        run.verdict = SUCCESS
+        run.has_succeeded = True
+        run.has_failed = False
         run.observed = None
         run.pool_waits = 0
         run.database_time = 0
         run.database_uses = 0
-        run.number = 0
-        if task.limit is not None:
-            run.number = self.policy.on_started(task, now)
         if self.samples:
             weight = run.subject.weight = stats.sampler.weigh(now)
-            if task.limit is None and now >= stats.sampler.watches_calls_until:
+            if now >= stats.sampler.watches_calls_until:
                 run.subject.call_weight = weight
 
     def on_observed(self, run: TaskRun, seen: Observation) -> None:
@@ -247,7 +209,7 @@ class Statistics(Middleware):
             if run.request is None:
                 continue
             if isinstance(seen, ResultAwaited):
-                run.stats.awaits_results = RESULT_MEMORY + run.stats.task.running
+                run.stats.awaits_results = RESULT_MEMORY + run.stats.running
                 continue
             if isinstance(seen, ReceiverFailed):
                 run.stats.tally.add_receiver_error(seen.text)
@@ -256,7 +218,7 @@ class Statistics(Middleware):
                 run.stats.sampler.on_failed_call(at)
             if run.observed is None:
                 run.observed = Observed()
-            self.policy.on_observed(run.stats.task, run.observed, seen, run.request.started_at, at)
+            self.calls.on_observed(run.stats.caller, run.observed, seen, at)
 
     # --- after a run ------------------------------------------------------------------------------------------------
 
@@ -270,10 +232,11 @@ class Statistics(Middleware):
             return
         is_unexpected_failure = isinstance(outcome, Failed) and not outcome.expected
         if is_unexpected_failure or isinstance(outcome, Retried | TimedOut):
-            request.run.verdict = Verdict.FAILURE
+            request.run.has_succeeded = False
+            request.run.has_failed = True
             request.run.symptom = symptom_of(request, outcome)
         elif isinstance(outcome, Rejected | Requeued | Revoked):
-            request.run.verdict = Verdict.NEITHER
+            request.run.has_succeeded = False
 
     def on_ended(self, run: TaskRun) -> None:
         """Count a run that has left its slot, or has been abandoned or cancelled. Idempotent."""
@@ -285,16 +248,11 @@ class Statistics(Middleware):
         run.request = None
         stats = run.stats
         stats.pool_waiters -= run.pool_waits
-        task = stats.task
         now = self._now()
         if request.started_at:
             stats.ended += 1
-            is_above = run.is_above_baseline or self._running > self.baseline
-            stats.tally.runs[is_above] += 1
             if run.symptom is not None or run.observed is not None or request.started_at > stats.tally.bursts.began_at:
-                _count_if_bad(run, request.started_at, now, is_above=is_above)
-            if task.limit is not None or run.observed is not None:
-                self._tell_policy(run, request.started_at, now)
+                _count_if_bad(run, request.started_at, now)
             if stats.uses_database:
                 stats.uses_database -= 1
                 stats.has_skipped_database = not run.database_uses
@@ -305,39 +263,23 @@ class Statistics(Middleware):
                 stats.awaits_results -= 1
             time_outside = now - request.started_at - run.database_time
             stats.outside += RUN_WEIGHT * (time_outside - stats.outside)
-        elif run.observed is not None:  # its middleware has made calls
-            self.policy.close_calls(task, run.observed, Verdict.NEITHER, now)
-        task.running -= 1
-        self._running -= 1
-
-    def _tell_policy(self, run: TaskRun, started_at: float, now: float) -> None:
-        task = run.stats.task
-        if task.limit is not None:
-            self.memory.check(now, task)
-        verdict = run.verdict
-        if not run.ended:  # it was abandoned
-            verdict = Verdict.FAILURE
-        self.policy.on_ended(
-            task,
-            run.observed,
-            verdict,
-            started_at,
-            now,
-            running_at_start=run.running_at_start,
-            number=run.number,
-        )
+        if run.observed is not None:  # its middleware may have made calls although its body never started
+            has_run_to_end = bool(request.started_at) and run.ended
+            has_succeeded = run.has_succeeded and has_run_to_end
+            self.calls.on_ended(stats.caller, run.observed, now, has_succeeded=has_succeeded, has_failed=run.has_failed)
+        stats.running -= 1
 
 
-def _count_if_bad(run: TaskRun, started_at: float, now: float, *, is_above: bool) -> None:
+def _count_if_bad(run: TaskRun, started_at: float, now: float) -> None:
     tally = run.stats.tally
-    seen = run.observed if run.verdict is SUCCESS else None
+    seen = run.observed if run.has_succeeded else None
     is_bad = False
     if run.symptom is not None:
         is_customers = run.observed is not None and run.observed.has_customer_error
-        is_bad = tally.add_bad(run.symptom, is_above=is_above, is_customers=is_customers)
-    elif seen and (seen.caught or seen.has_logged_error or seen.refused_by or seen.has_server_error):
-        is_bad = tally.add_if_caught(seen, is_above=is_above)
+        is_bad = tally.add_bad(run.symptom, is_customers=is_customers)
+    elif seen and (seen.caught or seen.has_logged_error or seen.has_refusal or seen.has_server_error):
+        is_bad = tally.add_if_caught(seen)
     if is_bad:
-        tally.bursts.add_bad_run(started_at, now, is_above=is_above)
-    elif run.verdict is SUCCESS:
+        tally.bursts.add_bad_run(started_at, now)
+    elif run.has_succeeded:
         tally.bursts.add_good_run(started_at, now)

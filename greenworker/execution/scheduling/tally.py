@@ -6,8 +6,8 @@ import math
 from collections import Counter
 from typing import Any
 
-from greenworker.execution.auto_concurrency.policy import Observed
-from greenworker.execution.isolation.advice.symptoms import BAD_HOST, REFUSAL, Symptom, swallowed_symptom
+from greenworker.execution.calls.counts import Observed
+from greenworker.execution.scheduling.symptoms import REFUSAL, Symptom, swallowed_symptom
 
 MAX_KINDS = 100  # of errors, for each task name
 
@@ -20,15 +20,13 @@ class Bursts:
 
     def __init__(self) -> None:
         self.total = 0
-        self.above = 0  # those that began above the baseline
         self.began_at = math.inf  # when the first run of the present burst ended, if there is one
         self._ended_at = -math.inf
 
-    def add_bad_run(self, started_at: float, now: float, *, is_above: bool) -> None:
+    def add_bad_run(self, started_at: float, now: float) -> None:
         if self.began_at == math.inf and started_at > self._ended_at:
             self.began_at = now
             self.total += 1
-            self.above += is_above
 
     def add_good_run(self, started_at: float, now: float) -> None:
         if started_at > self.began_at:
@@ -37,62 +35,54 @@ class Bursts:
 
 
 class RunTally:
-    """The index of ``runs`` and ``bad`` is whether a run was above the baseline.
+    """A *bad* run has failed, has been retried because of an error, or has caught one.
 
-    A *bad* run has failed, has been retried because of an error, or has caught one. One broken customer says nothing
-    about where or how many tasks should run, so such runs are counted apart.
+    One broken customer says nothing about the task, so such runs are counted apart.
     """
 
     def __init__(self) -> None:
-        self.runs = [0, 0]  # Statistics adds to it directly, which saves each run a call
         self.bursts = Bursts()
-        self._bad = [0, 0]
+        self._bad = 0
         self._caught = 0
         self._for_customer = 0
         self._errors: Counter[str] = Counter()
         self._sign = ""  # of sharing
         self._receiver_errors: Counter[str] = Counter()
 
-    def add_bad(self, symptom: Symptom, *, is_above: bool, is_customers: bool = False) -> bool:
+    def add_bad(self, symptom: Symptom, *, is_customers: bool = False) -> bool:
         """Count a run, and return whether it is a bad one."""
         if is_customers and not symptom.is_sign:
             self._for_customer += 1
             return False
-        self._bad[is_above] += 1
+        self._bad += 1
         if symptom.kind in self._errors or len(self._errors) < MAX_KINDS:
             self._errors[symptom.kind] += 1
         if symptom.is_sign:
             self._sign = symptom.kind
         return True
 
-    def add_if_caught(self, observed: Observed, *, is_above: bool) -> bool:
+    def add_if_caught(self, observed: Observed) -> bool:
         """Like ``add_bad`` for a successful run, unless it has only repeated a refused call until that was accepted."""
         is_refused = observed.has_server_error or any(observed.last_refused.values())
         symptom = REFUSAL if is_refused else swallowed_symptom(observed)
         if symptom is None:
             return False
         self._caught += 1
-        return self.add_bad(symptom, is_above=is_above, is_customers=observed.has_customer_error)
+        return self.add_bad(symptom, is_customers=observed.has_customer_error)
 
     def add_receiver_error(self, text: str) -> None:
         """Count the error of a signal's receiver. It says nothing about the task, and so makes no run bad."""
         if text in self._receiver_errors or len(self._receiver_errors) < MAX_KINDS:
             self._receiver_errors[text] += 1
 
-    def describe(self) -> dict[str, Any]:
-        counts = {"runs": _by_condition(self.runs), "bad": _by_condition(self._bad)}
+    def describe(self, ended: int) -> dict[str, Any]:
+        """Return the fields of ``facts.Tally``, given the number of all runs that have ``ended``."""
         return {
-            **counts,
-            "bursts": {"all": self.bursts.total, "above": self.bursts.above},
-            "refused": self._errors[REFUSAL.kind] + self._errors[BAD_HOST.kind],
+            "ended": ended,
+            "bad_runs": self._bad,
             "caught": self._caught,
             "for_customer": self._for_customer,
             "errors": dict(self._errors),
             "sign": self._sign,
             "receiver_errors": dict(self._receiver_errors),
         }
-
-
-def _by_condition(counts: list[int]) -> dict[str, int]:
-    within, above = counts
-    return {"all": within + above, "within": within, "above": above}

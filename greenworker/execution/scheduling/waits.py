@@ -11,26 +11,17 @@ class Wait:
 
     With ``looks_ahead``, the worker raises its prefetch meanwhile even on RabbitMQ, where that costs much, so that
     other queues are not held up. That is pointless if their tasks would wait too, or if the wait is short.
-
-    A wait that ``is_adaptive`` rests on a guess of the worker, and not on a setting or a real resource. The scheduler
-    ignores it below the baseline.
     """
 
     reason: str
     text: str
     looks_ahead: bool = True
-    is_adaptive: bool = False
 
 
 SLOT = Wait("slots", "a free slot", looks_ahead=False)
 LOOP = Wait("loop", "its turn in the event loop", looks_ahead=False)
-LIMIT = Wait("limit", "the concurrency limit of its task name", is_adaptive=True)
-LOCK = Wait("limit", "its turn with a Redis lock")
-QUOTA = Wait("quota", "a service's quota, which this worker has spent")
-MEMORY = Wait("memory", "room in the memory budget")
-EXPECTED_MEMORY = Wait("memory", "room in the memory budget", is_adaptive=True)  # it is not full, but would be
 CONNECTION = Wait("pool", "a database connection")
-DATABASE = Wait("database", "its turn in the database", looks_ahead=False, is_adaptive=True)
+DATABASE = Wait("database", "its turn in the database", looks_ahead=False)
 PROJECT_POOL = Wait("pool", "a connection pool or asyncio loop of the project")
 CHILD = Wait("child", "a child process")
 ONE_AT_A_TIME = Wait("max_running", "the end of the last run, since it runs one at a time")

@@ -34,6 +34,7 @@ from greenworker.base.records import record
 from greenworker.base.threads import RESTART_DELAY
 from greenworker.execution.interruption import NEVER
 from greenworker.execution.request import Request
+from greenworker.execution.run_times import RunTimes
 from greenworker.execution.watchdog.lag import BEAT_INTERVAL, IDLE_INTERVAL, Lag
 from greenworker.execution.watchdog.preemption import SIGNAL, find_request
 from greenworker.green.base import Backend
@@ -146,15 +147,16 @@ class OngoingBlock:
 
 
 class BlockWatch:
-    """Watches for blocks, and records the longest of each task in ``longest``, and their sum in ``totals``.
+    """Watches for blocks, and records the longest of each task in ``longest``.
 
+    ``own_times`` adds up each task's blocks, without the time in which the process had to wait for a core.
     ``count`` is the number of blocks of at least ``block_after``, and ``seconds`` the total duration of all blocks. The
     native thread writes these four, ``_unlogged`` and ``_held``. The caller of ``stop`` writes ``_stopping``.
     """
 
     def __init__(self, backend: Backend, lag: Lag, clock: Clock, policy: BlockPolicy) -> None:
         self.longest: dict[str, BlockRecord] = {}
-        self.totals: defaultdict[str, float] = defaultdict(float)
+        self.own_times: defaultdict[str, RunTimes] = defaultdict(RunTimes)
         self.count, self.seconds = 0, 0.0
         self._policy = policy
         self._backend = backend
@@ -336,10 +338,11 @@ class BlockWatch:
             return
         seconds = (ongoing.seen + now) / 2 - ongoing.began  # it ended between two samples
         earlier = max((wait for wait, at in self._core_waits if at <= ongoing.began), default=self._core_waits[0][0])
-        if max(ongoing.computed, ongoing.seen - ongoing.began - (core_wait - earlier)) < MIN_OWN_TIME:
+        without_core = core_wait - earlier
+        if max(ongoing.computed, ongoing.seen - ongoing.began - without_core) < MIN_OWN_TIME:
             return
         self.seconds += seconds
-        self.totals[ongoing.task] += seconds
+        self.own_times[ongoing.task].add(max(ongoing.computed, seconds - without_core), waited=0.0)
         self.count += seconds >= self._policy.block_after
         before = self.longest.get(ongoing.task)
         if before is not None and seconds <= before.seconds:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, ClassVar
+from typing import Any
 from weakref import ref
 
 from greenworker.base.current import CurrentRun
@@ -23,12 +23,9 @@ TIMEOUT = 3_600.0  # seconds for which the first in line waits; the others wait 
 class Turns:
     """Whose turn it is. Use it only in the hub's thread."""
 
-    listeners: ClassVar[list[Callable[[str], object]]] = []  # called in a run that must wait, with what for
-
     def __init__(self, what: str) -> None:
         self.owner: CurrentRun | None = None
         self.loop: Callable[[], Any] = lambda: None  # a weak reference to the owner's
-        self.is_reported = True  # to the listeners
         self._what = what
         self._ended: threading.Event | None = None  # wakes the first in line
         self._queue = threading.Lock()  # held by the first in line
@@ -62,9 +59,6 @@ class Turns:
             return
         ended = self._ended = threading.Event()
         at_run_end(owner, ended.set)
-        if self.is_reported:
-            for listener in self.listeners:
-                listener(self._what)
         deadline = time.monotonic() + TIMEOUT
         while self._is_taken():
             if time.monotonic() > deadline:

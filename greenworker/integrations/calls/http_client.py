@@ -7,7 +7,6 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from greenworker.base.observations import Connecting, current_report
-from greenworker.integrations.calls.accounts import account_of
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.observer import (
     OPEN_CALL,
@@ -59,17 +58,6 @@ def _putrequest(original: Method, connection: Any, /, *args: Any, **kwargs: Any)
     if is_sampled() and (call := begin_call(connection_host, connection, *args, **kwargs)) is not None:
         setattr(connection, OPEN_CALL, call)
     return result
-
-
-def _putheader(original: Method, connection: Any, /, header: Any, *values: Any) -> Any:
-    if values and (call := vars(connection).get(OPEN_CALL)) is not None:
-        _note_header(call, header, values[0])
-    return original(connection, header, *values)
-
-
-@guarded
-def _note_header(call: OpenCall, name: object, value: object) -> None:
-    call.account = account_of([(name, value)], call.account)
 
 
 def _send(original: Method, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -164,7 +152,6 @@ def install() -> None:
     install_hooks(
         "http.client",
         MethodHook("HTTPConnection", "putrequest", _putrequest, ("method", "url")),
-        MethodHook("HTTPConnection", "putheader", _putheader),
         MethodHook("HTTPConnection", "send", _send),
         MethodHook("HTTPConnection", "getresponse", _getresponse),
         MethodHook("HTTPResponse", "_close_conn", _close_conn),

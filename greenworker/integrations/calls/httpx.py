@@ -7,7 +7,6 @@ from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from greenworker.integrations.calls.accounts import account_of
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.observer import (
     OpenCall,
@@ -33,13 +32,8 @@ def _url_host(holder: Any) -> str:
     return host_name(holder.url.host, holder.url.port, holder.url.scheme)
 
 
-@guarded
 def _begin_request(request: Any) -> OpenCall | None:
-    account = account_of(request.headers.raw)
-    call = begin_call(_url_host, request)
-    if call is not None:
-        call.account = account
-    return call
+    return begin_call(_url_host, request)
 
 
 def _handle_request(original: Method, transport: Any, /, request: Any, *args: Any, **kwargs: Any) -> Any:

@@ -16,10 +16,9 @@ from __future__ import annotations
 
 import itertools
 import logging
-import time
 import traceback
 from collections.abc import Callable, Iterator
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from greenworker.base.current import CURRENT
 from greenworker.base.host_failures import INTERRUPTED, host_failure
@@ -33,14 +32,12 @@ from greenworker.base.observations import (
     Swallowed,
     current_report,
 )
-from greenworker.base.retry_after import parse_retry_after
 from greenworker.base.signal_errors import is_from_signal_handler
 from greenworker.base.stopwatch import current_stopwatch
 from greenworker.broker.limits.hosts import ascii_name
 
 logger = logging.getLogger(__name__)
 
-STREAMED_TYPES = ("text/event-stream", "application/x-ndjson", "application/vnd.amazon.eventstream")
 CLIENT_ERRORS = frozenset({401, 402, 404, 405, 410})  # not 400 or 403, with which AWS and Google also throttle
 REFUSING_STATUSES = frozenset({429, 502, 503, 504, 529})  # the last is Anthropic's "overloaded"
 REMAINING_HEADERS = ("X-RateLimit-Remaining", "X-Rate-Limit-Remaining", "RateLimit-Remaining")
@@ -48,20 +45,16 @@ MAX_HOST_CHARS = 253  # the longest name in DNS
 MAX_CAUSES = 8  # libraries wrap the socket's error in up to four of their own
 OPEN_CALL = "_greenworker_call"  # an attribute of a connection or a response, while it has a call in progress
 
-Parameters = ParamSpec("Parameters")
-Returned = TypeVar("Returned")
-
 next_number = itertools.count().__next__
 
 
 class OpenCall:
-    """A call in progress. ``account`` is set once its headers are known."""
+    """A call in progress."""
 
     def __init__(self, report: Report, number: int, host: str) -> None:
         self.report = report
         self.number = number
         self.host = host
-        self.account = 0
         self.has_open_body = False
         self.timing = CallTiming(host)
 
@@ -84,7 +77,7 @@ class CallTiming:
             stopwatch.add_call(self._since, self._host)
 
 
-def guarded(function: Callable[Parameters, Returned]) -> Callable[Parameters, Returned | None]:
+def guarded[**Parameters, Returned](function: Callable[Parameters, Returned]) -> Callable[Parameters, Returned | None]:
     """Make ``function`` return None if a library's objects are not what it expects, and log that once."""
     has_warned = False
 
@@ -98,8 +91,8 @@ def guarded(function: Callable[Parameters, Returned]) -> Callable[Parameters, Re
             if not has_warned:
                 has_warned = True
                 logger.warning(
-                    "Cannot observe a task's call (%s in %s). The call is unaffected, but its refusal would not lower "
-                    "the concurrency: set max_running if its service has a limit",
+                    "Cannot observe a task's call (%s in %s). The call is unaffected, but inspect services and the "
+                    "doctor may miss it",
                     type(exc).__name__,  # its text may quote the URL
                     function.__name__,
                 )
@@ -146,17 +139,14 @@ def report_answer(call: OpenCall | None, response: Any, follow_body: FollowBody 
     status = getattr(response, "status_code", None) or response.status
     headers = getattr(response, "headers", None) or {}
     if status in REFUSING_STATUSES or (status == 403 and _shows_rate_limit(headers)):
-        retry_after = parse_retry_after(headers.get("Retry-After"), time.time())
-        call.report(CallEnded(call.number, f"HTTP {status}", retry_after, call.account))
+        call.report(CallEnded(call.number, f"HTTP {status}"))
     else:
         if follow_body is not None and 200 <= status < 400 and follow_body(call, response):
             call.has_open_body = True
             call.timing = CallTiming(call.host)
         answer = CallEnded(
             call.number,
-            account=call.account,
             is_error=status >= 500,
-            is_streamed=status < 300 and headers.get("Content-Type", "").startswith(STREAMED_TYPES),
             is_client_error=status in CLIENT_ERRORS,
             has_body=call.has_open_body,
             status=status,
@@ -186,7 +176,7 @@ def report_end(call: OpenCall | None, error: BaseException | None = None) -> Non
     call.timing.end()
     refusal = refusal_in(error)
     failure = "" if refusal or error is None else _call_failure(error)
-    call.report(CallEnded(call.number, refusal, account=call.account, failure=failure))
+    call.report(CallEnded(call.number, refusal, failure=failure))
     if any(map(_may_be_overload, itertools.islice(_causes(error), MAX_CAUSES))):
         call.report(Swallowed(is_retry=False))
 

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import functools
-import time
 from typing import Any
 
 from greenworker.base.observations import (
     CallEnded,
     CallStarted,
-    MailTime,
     Observation,
     Report,
 )
@@ -61,7 +59,6 @@ def _smtp_command(is_call: bool, original: Method, smtp: Any, /, *args: Any, **k
         _report_mail(report, CallStarted(number, server))
     refusals: list[str] = []  # ``_smtp_getreply`` adds to it
     failure = ""
-    began = time.monotonic()
     timing = CallTiming(server)
     try:
         setattr(smtp, OPEN_CALL, refusals)
@@ -73,7 +70,6 @@ def _smtp_command(is_call: bool, original: Method, smtp: Any, /, *args: Any, **k
     finally:
         timing.end()
         vars(smtp).pop(OPEN_CALL, None)
-        _report_mail(report, MailTime(server, time.monotonic() - began))
         refusal = refusals[0] if refusals else ""
         if refusal and not is_call:
             _report_mail(report, CallStarted(number, server))

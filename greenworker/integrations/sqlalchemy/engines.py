@@ -94,7 +94,6 @@ def _take_turns_with_async_engines(sqlalchemy: Any, can_wait: Callable[[], bool]
     def take_turn(engine: Any) -> Turns:
         # The dialect outlasts the engine's pools, and is shared by its copies with other options.
         turns: Turns = vars(engine.dialect).setdefault("greenworker_turns", Turns("an async engine"))
-        turns.is_reported = pools_bound_connections(engine)
         run = green_run()
         loop = sys.modules["asyncio"]._get_running_loop()
         if run is not None and loop is not None and loop is not turns.loop() and can_wait():

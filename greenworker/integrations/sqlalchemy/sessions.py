@@ -21,16 +21,13 @@ THREAD_TIMEOUT = 15.0  # seconds for which one task's thread may keep that of an
 class SessionUsers:
     """The runs that have begun a transaction in one Session, or added objects to it."""
 
-    on_reuse: ClassVar[Callable[[Any, str], object] | None] = None  # gets the Session, once for each task name
     can_wait: ClassVar[Callable[[], bool] | None] = None  # None if runs take no turns
 
-    def __init__(self, session: Any, first_task_id: str) -> None:
+    def __init__(self, session: Any) -> None:
         self.deferred: dict[CurrentRun, dict[str, Callable[[], object]]] = {}  # see ``turns``
         self.calls = 0  # that are in progress, in any thread
         self.stopped: list[object] = []  # the latest runs whose threads' transactions were rolled back
         self._is_async = _is_async(session)  # its rollback would have to be awaited
-        self._first_task_id = first_task_id
-        self._later_names: set[str] = set()
         self._runs: list[CurrentRun] = []  # the green ones
         timeout_error = sys.modules["sqlalchemy.exc"].TimeoutError
         self.owner = TransactionOwner(self._takes_turns, timeout_error)
@@ -51,17 +48,10 @@ class SessionUsers:
     def _takes_turns(self) -> bool:
         return not self._is_async and SessionUsers.can_wait is not None and SessionUsers.can_wait()
 
-    def add(self, session: Any, request: Any) -> None:
+    def add_run(self) -> None:
         run = run_of_slot()
         if run is not None and not self._is_async and run not in self._runs:
             self._runs = [*self._running(), run]
-        self.check_reuse(session, request)
-
-    def check_reuse(self, session: Any, request: Any) -> None:
-        if request.id != self._first_task_id and request.name not in self._later_names:
-            self._later_names.add(request.name)
-            if SessionUsers.on_reuse is not None:
-                SessionUsers.on_reuse(session, request.name)
 
     def belongs_to(self, run: object) -> bool:
         """True if it is the turn of ``run``, or no other run uses it: a rollback would silently drop their objects."""
@@ -97,14 +87,13 @@ def _roll_back(session: Any) -> None:
 
 
 def _on_use(session: Any, _subject: object = None) -> None:
-    request = running_request()
-    if request is not None:
-        users_of(session, request).add(session, request)
+    if running_request() is not None:
+        users_of(session).add_run()
 
 
-def users_of(session: Any, request: Any) -> SessionUsers:
+def users_of(session: Any) -> SessionUsers:
     if not hasattr(session, "greenworker_users"):
-        vars(session).setdefault("greenworker_users", SessionUsers(session, request.id))  # native threads may race
+        vars(session).setdefault("greenworker_users", SessionUsers(session))  # native threads may race
         roll_back_on_stop(session, session.greenworker_users, _roll_back)
     users: SessionUsers = session.greenworker_users
     return users

@@ -73,9 +73,7 @@ def _in_turn(perform: Method, method: Method) -> Method:
         request = running_request()
         if request is None:
             return method(session, *args, **kwargs)
-        users = users_of(session, request)
-        if perform is not _end:
-            users.check_reuse(session, request)  # before the wait, so that later runs can go to children meanwhile
+        users = users_of(session)
         return perform(session, users, request.run, partial(method, session, *args, **kwargs))
 
     return call

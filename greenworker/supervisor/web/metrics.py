@@ -72,10 +72,6 @@ def _isolation(key: str) -> Callable[[Overview], Values]:
     return lambda overview: [((), overview.isolation()[key])]
 
 
-def _concurrency(key: str) -> Callable[[Overview], Values]:
-    return lambda overview: [((each["name"],), each[key]) for each in overview.concurrency()]
-
-
 def _services(key: str) -> Callable[[Overview], Values]:
     return lambda overview: [
         ((each["host"],), each[key]) for each in overview.measured_services() if each[key] is not None
@@ -205,7 +201,7 @@ METRICS = (
         "gauge",
         "1 for each problem or warning on the dashboard. The kinds for a queue are no_consumer, unknown_queue, "
         "growing, behind and late. Others include stuck, held, failing, refused_calls, service_down, overdue, "
-        "no_beat, memory and shared_state.",
+        "no_beat and memory.",
         ("kind", "subject"),
         _findings,
     ),
@@ -261,28 +257,6 @@ METRICS = (
         "greenworker_tasks_prefetched", "gauge", "Prefetched tasks that have not started.", (), _sum("prefetched")
     ),
     MetricRow(
-        "greenworker_task_concurrency_limit",
-        "gauge",
-        "How many tasks with this task name may run at once, with concurrency = auto.",
-        ("task",),
-        _concurrency("limit"),
-    ),
-    MetricRow(
-        "greenworker_task_concurrency_info",
-        "gauge",
-        "Always 1. The cause label says what has set the task name's concurrency limit: backlog, maximum, service, "
-        "refusals, failing, mail, ssh, lock, memory, slower, failures, probe, unrelated_failures or subprocesses.",
-        ("task", "cause"),
-        lambda overview: [((each["name"], each["cause"]), 1) for each in overview.concurrency()],
-    ),
-    MetricRow(
-        "greenworker_tasks_held",
-        "gauge",
-        "Tasks that wait for the concurrency limit of their task name or for the database, with concurrency = auto.",
-        ("task",),
-        _concurrency("waiting"),
-    ),
-    MetricRow(
         "greenworker_service_calls_running",
         "gauge",
         "Calls in progress to one of the busiest hosts that tasks call.",
@@ -316,13 +290,6 @@ METRICS = (
         "Calls per minute that this host refused: rate limits, overload, SMTP 4xx, timeouts and refused connections.",
         ("host",),
         _services("refusals_per_minute"),
-    ),
-    MetricRow(
-        "greenworker_service_concurrency_limit",
-        "gauge",
-        "How many tasks may use this host at once, if concurrency = auto limits them; 0 during a pause.",
-        ("host",),
-        _services("limit"),
     ),
     MetricRow(
         "greenworker_service_task_info",

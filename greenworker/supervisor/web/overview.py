@@ -281,7 +281,6 @@ class Overview:
             "missing_nodes": [asdict(node) for node in self.missing_nodes()],
             "tasks": tasks,
             "isolation": self.isolation(),
-            "concurrency": self.concurrency(),
             "services": self.services(),
             "failures": [
                 {
@@ -359,21 +358,6 @@ class Overview:
             **{key: tasks(key) for key in ("tasks", "green_tasks")},
         }
 
-    def concurrency(self) -> list[dict[str, Any]]:
-        """Return each task's limit under ``concurrency = auto``, summed over the workers, with the lowest's reason."""
-        by_name: dict[str, list[Mapping[str, Any]]] = {}
-        for child in self.workers:
-            for name, limit in child.metrics.get("concurrency", {}).items():
-                by_name.setdefault(name, []).append(limit)
-        return [
-            {
-                "name": name,
-                **{key: sum(each[key] for each in limits) for key in ("limit", "running", "waiting")},
-                **{key: min(limits, key=lambda each: each["limit"])[key] for key in ("cause", "reason")},
-            }
-            for name, limits in list(by_name.items())[:MAX_SERIES]
-        ]
-
     def services(self) -> list[dict[str, Any]]:
         """Return the busiest hosts that tasks call, summed over the workers: see ``inspect services``."""
         by_host: dict[str, list[Mapping[str, Any]]] = {}
@@ -388,7 +372,7 @@ class Overview:
         for each in services:
             if len(self._measured_hosts) < MAX_SERIES:
                 self._measured_hosts.add(each["host"])
-        return [each for each in services if each["host"] in self._measured_hosts or each["limit"] is not None]
+        return [each for each in services if each["host"] in self._measured_hosts]
 
     def history(self, hours: bool = False) -> dict[str, Any]:
         """Return the body of /history."""
@@ -490,22 +474,20 @@ def _without_lines(node: NodeVitals) -> NodeVitals:
 
 
 def _service(host: str, rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    limited = [row for row in rows if row["limit"] is not None]
     seconds = [row["seconds"] for row in rows if row["seconds"] is not None]
     return {
         "host": host,
         "tasks": sorted({task for row in rows for task in row["tasks"]}),
         **{
             key: sum(row[key] for row in rows)
-            for key in ("running", "calls_per_minute", "refusals_per_minute", "refusals")
+            for key in ("running", "calls_per_minute", "refusals_per_minute", "refusals", "failures", "waiting")
         },
-        "waiting": sum(row.get("waiting", 0) for row in rows),  # a worker of 0.11.0 has neither of these two
-        "wait_seconds": max(filter(None, (row.get("wait_seconds") for row in rows)), default=None),
-        "failures": sum(row.get("failures", 0) for row in rows),  # a worker of 0.10.0 has none
-        "last_failure": max(rows, key=lambda row: row.get("failures", 0)).get("last_failure", ""),
+        "wait_seconds": max(filter(None, (row["wait_seconds"] for row in rows)), default=None),
+        "last_failure": max(rows, key=lambda row: row["failures"])["last_failure"],
         "seconds": sum(seconds) / len(seconds) if seconds else None,
-        "limit": sum(row["limit"] for row in limited) if limited else None,
-        "reason": (limited or rows)[0]["reason"],
+        # All processes of a worker have the same section, and share its limit.
+        "limit": max(filter(None, (row["limit"] for row in rows)), default=None),
+        "reason": max(row["reason"] for row in rows),
     }
 
 

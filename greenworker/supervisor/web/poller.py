@@ -59,7 +59,7 @@ class Poller:
     async def _poll(self) -> None:
         overview, now = self._overview, time.monotonic()
         for child in overview.workers:
-            overview.fleet.roster.note_changes(child.metrics.get("node_changes", {}))  # 0.11.0 reports none
+            overview.fleet.roster.note_changes(child.metrics.get("node_changes", {}))
         if not overview.backlog and not any(child.report.ready for child in overview.workers):
             return  # the workers are starting
         present = [row for client, row in CLIENTS.items() if now - self._seen_at[client] < row[0]]
@@ -100,8 +100,7 @@ class Poller:
     async def _survey(self, query: str) -> Any:
         """Ask about all queues, including those that the worker is too new to have seen in use."""
         queues = list(self._overview.fleet.roster.queues)
-        is_rolled_back = any(child.metrics and "node_changes" not in child.metrics for child in self._overview.workers)
-        if queues and not is_rolled_back:  # 0.11.0 lacks this query
+        if queues:
             await self._ask("include_queues", names=queues)
         return await self._ask(query)
 

@@ -74,7 +74,6 @@ class WorkerInspector:
         by_task = Counter(request.message.task for request in running)
         paused = worker.consumer.queues.paused
         statistics = worker.consumer.parts.services.scheduler.statistics
-        limits = heapq.nlargest(MAX_SERIES, statistics.limits().items(), key=lambda item: item[1]["waiting"])
         return {
             "node": worker.consumer.node.hostname,
             "idle_because": self._idle_reason(),
@@ -87,7 +86,6 @@ class WorkerInspector:
             "running": dict(by_task.most_common(MAX_SERIES)),
             "queues": {name: paused.get(name) for name in worker.consumer.queues.names[:MAX_QUEUES]},
             "isolation": summarize_isolation(worker.isolation.info()),
-            "concurrency": dict(limits),
             "services": statistics.services(),
             "node_changes": self._node_changes(),
             "added": self._added(),

@@ -20,13 +20,13 @@ from tests.support.tiers import quick_only
 from tests.support.worker import Worker
 
 full = pytest.mark.full
-each_place = pytest.mark.parametrize("begins_green", quick_only([True, False], True), ids=["green", "child"])
+each_place = pytest.mark.parametrize("thread_safe", quick_only([True, False], True), ids=["green", "child"])
 OUTAGE = 1.5  # seconds; kombu's producer gives up after less than one
 LONG_OUTAGE = 12.0  # the default publish_timeout is 10
 
 
 def worker_of(
-    scene: Scene, kind: str, url: str | None = None, settings: dict | None = None, begins_green: bool = True, **sections
+    scene: Scene, kind: str, url: str | None = None, settings: dict | None = None, thread_safe: bool = True, **sections
 ) -> Worker:
     url = url or scene.url
     environ = {"BROKER": url, "SETTINGS": json.dumps(settings or {})}
@@ -34,7 +34,7 @@ def worker_of(
         environ["BACKEND"] = scene.results_url
     sections["broker"] = {"url": url, **sections.get("broker", {})}
     sections.setdefault("worker", {"concurrency": 100})
-    sections["task"] = {"begins_green": begins_green, **sections.get("task", {})}
+    sections["task"] = {"thread_safe": thread_safe, **sections.get("task", {})}
     return scene.worker(app=f"tests.support.task_modules.publishing_tasks:{kind}", environ=environ, **sections)
 
 
@@ -104,15 +104,15 @@ def test_publish_survives_redis_restart(
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("kind", "acks_late", "begins_green"),
+    ("kind", "acks_late", "thread_safe"),
     [("celery", False, False), ("celery", False, True), ("celery", True, True), ("app", True, True)],
 )
 def test_publish_survives_rabbitmq_outage(
-    open_scene: OpenScene, tmp_path: Path, kind: str, acks_late: bool, begins_green: bool
+    open_scene: OpenScene, tmp_path: Path, kind: str, acks_late: bool, thread_safe: bool
 ) -> None:
     scene, gate = open_scene("rabbitmq", results="redis"), tmp_path / "gate"
     proxy = scene.proxy()
-    with worker_of(scene, kind, scene.through(proxy), {"task_acks_late": acks_late}, begins_green):
+    with worker_of(scene, kind, scene.through(proxy), {"task_acks_late": acks_late}, thread_safe):
         ids = start_all(scene, kind, gate)
         proxy.refuse()
         proxy.cut()
@@ -128,12 +128,12 @@ def test_publish_survives_rabbitmq_outage(
 @pytest.mark.full
 @each_place
 def test_short_publish_timeout_fails_calls_but_not_retries(
-    open_scene: OpenScene, tmp_path: Path, begins_green: bool
+    open_scene: OpenScene, tmp_path: Path, thread_safe: bool
 ) -> None:
     scene, gate = open_scene("redis"), tmp_path / "gate"
     proxy = scene.proxy()
     with worker_of(
-        scene, "celery", scene.through(proxy), begins_green=begins_green, broker={"publish_timeout": "300ms"}
+        scene, "celery", scene.through(proxy), thread_safe=thread_safe, broker={"publish_timeout": "300ms"}
     ) as worker:
         retried = scene.celery.send_task("shop.retry", (str(gate),)).id
         scene.celery.send_task("shop.parent", (str(gate),))
@@ -151,13 +151,13 @@ def test_short_publish_timeout_fails_calls_but_not_retries(
 
 @pytest.mark.full
 @each_place
-def test_publish_through_kombu_survives_outage(open_scene: OpenScene, tmp_path: Path, begins_green: bool) -> None:
+def test_publish_through_kombu_survives_outage(open_scene: OpenScene, tmp_path: Path, thread_safe: bool) -> None:
     """With another URL for writing, the project's own producer is used."""
     scene, gates = open_scene("rabbitmq"), {name: tmp_path / name for name in ("shop.parent", "shop.retry")}
     proxy = scene.proxy()
     urls = {"broker_read_url": scene.url, "broker_write_url": scene.through(proxy)}
     environ = {**scene.journal.environ, "SETTINGS": json.dumps(urls)}
-    ini = {"task": {"begins_green": begins_green}}
+    ini = {"task": {"thread_safe": thread_safe}}
     with Worker(tmp_path, app="tests.support.task_modules.publishing_tasks:celery", ini=ini, environ=environ):
         ids = [scene.celery.send_task(name, (str(gate),)).id for name, gate in gates.items()]
         wait_for(scene, "waiting", 2)
@@ -268,9 +268,9 @@ def test_nack_is_retried_without_blocking_other_tasks(open_scene: OpenScene, tmp
 
 
 @each_place
-def test_the_state_of_a_run_is_stored_before_its_retry_starts(open_scene: OpenScene, begins_green: bool) -> None:
+def test_the_state_of_a_run_is_stored_before_its_retry_starts(open_scene: OpenScene, thread_safe: bool) -> None:
     scene = open_scene("redis", results="redis")
-    with worker_of(scene, "celery", begins_green=begins_green) as worker:
+    with worker_of(scene, "celery", thread_safe=thread_safe) as worker:
         result = scene.celery.send_task("shop.retry_then_fail")
         worker.wait_for_line("second run")
         assert worker.stop() == 0
@@ -278,20 +278,20 @@ def test_the_state_of_a_run_is_stored_before_its_retry_starts(open_scene: OpenSc
 
 
 @each_place
-def test_a_retry_that_cannot_be_encoded_fails_its_task(open_scene: OpenScene, begins_green: bool) -> None:
+def test_a_retry_that_cannot_be_encoded_fails_its_task(open_scene: OpenScene, thread_safe: bool) -> None:
     scene = open_scene("rabbitmq", results="redis")
-    with worker_of(scene, "celery", begins_green=begins_green):
+    with worker_of(scene, "celery", thread_safe=thread_safe):
         error = scene.celery.send_task("shop.unsendable_retry").get(timeout=20, propagate=False)
     assert "cannot be encoded" in str(error)
 
 
 @each_place
-def test_redelivered_replacement_is_not_mistaken_for_replaced_task(open_scene: OpenScene, begins_green: bool) -> None:
+def test_redelivered_replacement_is_not_mistaken_for_replaced_task(open_scene: OpenScene, thread_safe: bool) -> None:
     """Both have the same id and no retries."""
     scene = open_scene("rabbitmq", results="redis")
     proxy = scene.proxy()
     with worker_of(
-        scene, "celery", scene.through(proxy), begins_green=begins_green, worker={"queues": "celery"}
+        scene, "celery", scene.through(proxy), thread_safe=thread_safe, worker={"queues": "celery"}
     ) as worker:
         result = scene.celery.send_task("shop.replace_elsewhere")
         with amqp_channel(scene.url) as channel:

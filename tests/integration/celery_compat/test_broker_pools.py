@@ -43,7 +43,7 @@ def test_nested_use_does_not_deadlock(open_scene, broker, pool, isolation, limit
 @pytest.mark.full
 def test_holder_that_waits_for_a_thread_does_not_deadlock(open_scene):
     scene = open_scene("redis")
-    with worker_of(scene, 1, "--task-begins-green"):
+    with worker_of(scene, 1, "--thread-safe"):
         wait_for_ends(scene, scene.send("pools.thread", count=3))
 
 

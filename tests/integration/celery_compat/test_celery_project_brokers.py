@@ -62,7 +62,7 @@ def test_tasks_start_before_backlog_is_fetched(tmp_path: Path) -> None:
     with celery_client("filesystem://", broker_transport_options=options) as client:
         for number in range(200):
             client.send_task("shop.add", (number, 1))
-    arguments = ["-c", "100", "--prefetch-multiplier", "4", "--task-begins-green"]
+    arguments = ["-c", "100", "--prefetch-multiplier", "4", "--thread-safe"]
     with Worker(
         tmp_path, app="shop", files={"shop.py": source}, environ={"FOLDER": str(tmp_path)}, arguments=arguments
     ) as worker:

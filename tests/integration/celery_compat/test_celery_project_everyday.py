@@ -17,7 +17,7 @@ from tests.support.tiers import quick_only
 from tests.support.worker import Worker
 
 SHOP = load_program("celery_project_habits/shop")
-PLACES = {"green": ["--task-begins-green"], "default": []}
+PLACES = {"green": ["--thread-safe"], "default": []}
 
 
 def project_worker(scene: Scene, *arguments: str, environ: dict[str, str] | None = None, **settings: object) -> Worker:

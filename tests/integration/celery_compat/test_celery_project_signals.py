@@ -98,7 +98,7 @@ def record(
         worker = CeleryWorker(folder, PROJECT, environ, ["-n", "worker@%h", "-c", "1"], pool="prefork")
     else:
         ini = {"cluster": {"heartbeat_interval": "0.2s"}, "log": {"format": "text"}, "worker": {"queues": QUEUE}}
-        arguments = ["--task-begins-green"] if record.is_green else ["-c", "1"]
+        arguments = ["--thread-safe"] if record.is_green else ["-c", "1"]
         worker = Worker(folder, app=PROJECT, ini=ini, environ=environ, arguments=arguments)
     with worker as running:
         work(record, url, f"worker@{os.uname().nodename}")

@@ -43,8 +43,8 @@ CONFIGURATIONS = [
     "prefork",
     "",
     "-c 1",
-    "--task-begins-green -c auto",
-    "--task-begins-green -c 20",
+    "--thread-safe -c auto",
+    "--thread-safe -c 20",
     "--isolation process -c 2",
     "-P eventlet -c 20",
 ]
@@ -117,7 +117,7 @@ def test_no_task_fails_in_any_configuration(open_project: OpenProject, redis_url
 
 @pytest.mark.full
 def test_tasks_that_take_turns_are_reported(open_project: OpenProject, redis_url: str) -> None:
-    with open_project(redis_url, "--task-begins-green -c 2") as project:
+    with open_project(redis_url, "--thread-safe -c 2") as project:
 
         def is_reported() -> bool:
             check_habit(project, "global_loop")
@@ -140,7 +140,7 @@ def test_each_task_has_a_thread_for_sync_to_async(open_project: OpenProject, red
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("flags", ["prefork", "", "--task-begins-green -c auto", "--isolation process -c 2"])
+@pytest.mark.parametrize("flags", ["prefork", "", "--thread-safe -c auto", "--isolation process -c 2"])
 def test_the_async_orm_works_in_any_configuration(open_project: OpenProject, redis_url: str, flags: str) -> None:
     with open_project(redis_url, flags, load_program("prefork_habits/async_orm")) as project:
         check_habit(project, "query", "run")

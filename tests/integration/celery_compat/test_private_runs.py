@@ -16,10 +16,10 @@ from tests.support.worker import Worker
 pytestmark = pytest.mark.environment("flags")
 
 MODULES = ["project", "connections", "exits", "lazy_log", "sessions", "threads"]
-GREEN = "--task-begins-green -c 3"
+GREEN = "--thread-safe -c 3"
 WORKERS = [
     GREEN,
-    "--task-begins-green --min-concurrency 3",
+    "--thread-safe --min-concurrency 3",
     "--isolation process -c 3",
     "-P eventlet --thread-safe -c 3",
     "prefork",
@@ -199,7 +199,7 @@ def test_a_handler_for_one_job_gets_no_records_of_a_task_that_has_none(project):
 )
 def test_only_the_baseline_keeps_connections_by_default(open_project, redis_url, database, driver, keep_context):
     settings = {"keep_context": keep_context} if keep_context else {}
-    with open_project(redis_url, "--task-begins-green --min-concurrency 2", **settings) as project:
+    with open_project(redis_url, "--thread-safe --min-concurrency 2", **settings) as project:
         label, *_ = overlap(project, "keeps_connection_{}", driver, count=6)
         rounds = [set(overlap(project, "closes_connection_{}", driver, count=6).values()) for _ in range(4)]
         assert len(set().union(*rounds)) < 2 + 4 * 4, "further slots keep other clients"

@@ -64,7 +64,7 @@ def test_the_recipe_for_long_tasks_holds_what_a_prefork_project_can_run(open_sce
     scene = open_scene("rabbitmq")
     scene.send("wait_for_file", ".", count=6)
     scene.send("wait_for_file", "never", count=94)
-    start(scene, "first", *TWO_CORES, begins_green=False, **LONG_TASKS)
+    start(scene, "first", *TWO_CORES, thread_safe=False, **LONG_TASKS)
     assert_holds_none(scene, 100, 6 + 2)
 
 

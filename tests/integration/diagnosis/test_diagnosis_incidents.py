@@ -26,7 +26,7 @@ def shop(request, open_module_scene):
     shop = Shop(open_module_scene(request.param), "celery")
     (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/incidents"))
     sections = {"task shop.child": {"isolation": "process"}, "task shop.leak": {"isolation": "green"}}
-    sections |= {f"task shop.{name}": {"begins_green": "yes"} for name in ("green", "slow")}
+    sections |= {f"task shop.{name}": {"thread_safe": "yes"} for name in ("green", "slow")}
     worker = shop.start(worker={"concurrency": 4, "children": 2}, **sections)
     yield shop
     worker.kill()

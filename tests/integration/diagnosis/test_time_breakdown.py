@@ -111,7 +111,7 @@ def check_parts(rows, port):
 def test_parts_of_100_tasks_at_once(shop, port, pool):
     settings = {"concurrency": 100, "database_connections": 50, "pool": pool}
     would_block = pool == "eventlet" or django.VERSION < (4, 2)  # as in Celery; an older Django uses psycopg2
-    consent = {"task": {"begins_green": "yes"}} if would_block else {}
+    consent = {"task": {"thread_safe": "yes"}} if would_block else {}
     worker = shop.start(worker=settings, http={"listen": "127.0.0.1:0"}, **consent)
     rows = measure(shop, COUNTS)
     check_parts(rows, port)

@@ -26,7 +26,7 @@ from tests.support.worker import Worker
 pytestmark = pytest.mark.quick_cases("celery redis")
 
 SECTIONS: dict[str, Any] = {
-    "task green.*": {"begins_green": "yes"},
+    "task green.*": {"thread_safe": "yes"},
     "task child.*": {"isolation": "process"},
     "task shop.secret": {"keep_failed": "no"},
 }

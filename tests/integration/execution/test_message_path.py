@@ -57,7 +57,7 @@ def test_green_celery_task_on_redis_passes_through_documented_files(open_scene: 
         TASKS.replace("from greenworker import App", "from celery import Celery as App")
     )
     sections = {"task celery.map": {"isolation": "process"}}  # a worker without children lacks their gate
-    scene = open_scene("redis", app="traced:app", task={"begins_green": "yes"}, **sections)
+    scene = open_scene("redis", app="traced:app", task={"thread_safe": "yes"}, **sections)
     path = modules_entered(scene)
     common = {module for module in documented("What it does") if not module.startswith("broker/amqp")}
     assert (common | documented("What it does for Celery on Redis")) - path == set(), sorted(path)

@@ -27,7 +27,7 @@ def test_worker_runs_without_eventlet(isolation, tmp_path, redis_url):
         "sitecustomize.py": load_program("neighbors/without_eventlet"),
     }
     environ = {"BROKER": redis_url, "BACKEND": redis_url}
-    arguments = ["--isolation", isolation, "--task-begins-green"]
+    arguments = ["--isolation", isolation, "--thread-safe"]
     worker = Worker(tmp_path, app="proj", files=files, environ=environ, arguments=arguments)
     with worker, Celery(broker=redis_url, backend=redis_url, set_as_current=False) as client:
         assert client.send_task("proj.add", (1, 2)).get(TIMEOUT) == 3

@@ -223,7 +223,7 @@ def test_tasks_fail_if_other_clients_fill_the_server(place: str, open_scene: Ope
     scene = open_scene("redis", results="redis")
     role = f"crowded_{place}"
     server.execute(f"CREATE ROLE {role} LOGIN CONNECTION LIMIT 3 IN ROLE shop")
-    ini = {"task tests.hold_connection": {"begins_green": "yes"}} if place == "green" else {}
+    ini = {"task tests.hold_connection": {"thread_safe": "yes"}} if place == "green" else {}
     with make_worker(scene, server, ini=ini, DATABASE_SETTINGS=f'{{"USER": "{role}"}}'):
         scene.run("without_database")  # so there is a child
         with other_clients(server, role, 3):

@@ -26,7 +26,7 @@ def test_warns_only_of_a_green_task_that_uses_it(open_scene: OpenScene, isolatio
 
     name = node("worker")
     environ = {"PYTHONPATH": ":".join(map(str, path))}
-    with scene.worker(environ=environ, task={"isolation": isolation, "begins_green": "yes"}) as worker:
+    with scene.worker(environ=environ, task={"isolation": isolation, "thread_safe": "yes"}) as worker:
         scene.run("idle")
         assert not reported()
         assert scene.run("fetch", page.as_uri()) == [page.read_text()] * 2

@@ -166,7 +166,7 @@ def test_nobody_commits_what_a_stopped_task_has_left_open(server, open_scene, dr
 @pytest.mark.full
 @pytest.mark.every_environment
 @pytest.mark.parametrize(
-    "arguments", ["", "--task-begins-green -c auto", "--isolation green -c 8", "--isolation process -c 2"], ids=repr
+    "arguments", ["", "--thread-safe -c auto", "--isolation green -c 8", "--isolation process -c 2"], ids=repr
 )
 def test_overlapping_runs_on_a_global_session_commit_whole_transactions(server, open_scene, arguments):
     scene = open_scene("redis", results="redis", app="stopped")
@@ -198,8 +198,8 @@ def test_overlapping_runs_on_a_global_session_commit_whole_transactions(server, 
 @pytest.mark.parametrize(
     ("calls", "arguments"),
     [
-        ("in the transaction", "--task-begins-green -c 4"),
-        ("afterwards", "--task-begins-green -c auto"),
+        ("in the transaction", "--thread-safe -c 4"),
+        ("afterwards", "--thread-safe -c auto"),
         ("afterwards", "--isolation process -c 2"),
     ],
 )
@@ -225,7 +225,7 @@ def test_a_slow_run_on_a_global_session_is_reported_if_it_holds_up_later_ones(se
 
 @pytest.mark.full
 @pytest.mark.every_environment
-@pytest.mark.parametrize("arguments", ["--task-begins-green -c auto", "--isolation green -c 4", "-c 2"], ids=repr)
+@pytest.mark.parametrize("arguments", ["--thread-safe -c auto", "--isolation green -c 4", "-c 2"], ids=repr)
 def test_a_run_keeps_its_objects_in_a_global_session_after_a_commit(server, open_scene, arguments):
     scene = open_scene("redis", results="redis", app="kept_object")
     (scene.folder / "kept_object.py").write_text(load_program("shared_connection/kept_object"))

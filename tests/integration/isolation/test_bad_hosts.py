@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from greenworker.execution.isolation.advice.symptoms import BAD_HOST, REFUSAL
+from greenworker.execution.scheduling.symptoms import BAD_HOST, REFUSAL
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scheduling.services import Shop

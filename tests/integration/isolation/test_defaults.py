@@ -84,7 +84,7 @@ def test_a_thread_safe_task_with_a_lock_stays_in_the_only_process(open_scene: Op
             {"task *": {"isolation": "green"}, "task shop.invoice": {"isolation": "process"}}, marks=pytest.mark.full
         ),
         pytest.param(
-            {"task": {"begins_green": "yes"}, "task shop.invoice": {"isolation": "process"}}, marks=pytest.mark.full
+            {"task": {"thread_safe": "yes"}, "task shop.invoice": {"isolation": "process"}}, marks=pytest.mark.full
         ),
     ],
     ids=["one green task", "wildcard", "thread-safe"],

@@ -12,7 +12,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from greenworker.execution.isolation.advice.symptoms import REFUSAL
+from greenworker.execution.scheduling.symptoms import REFUSAL
 from tests.support.execution.advice import facts_of, proposal, report, sections_of
 from tests.support.execution.isolation import shop
 from tests.support.polling import wait_until

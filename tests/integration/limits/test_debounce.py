@@ -56,7 +56,7 @@ def open_shop(folder: Path, request: pytest.FixtureRequest, broker: str, app: st
 def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     broker, app, isolation = request.param.split()
     with open_shop(tmp_path_factory.mktemp("debounce"), request, broker, app) as shop:
-        shop.start("worker", task={"isolation": isolation, "begins_green": "yes"})
+        shop.start("worker", task={"isolation": isolation, "thread_safe": "yes"})
         yield shop
 
 

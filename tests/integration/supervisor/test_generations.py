@@ -79,7 +79,7 @@ def test_a_release_that_fails_in_one_worker_runs_no_task(open_scene, broker):
         assert len(service.events("ready")) == 3
 
 
-@pytest.mark.parametrize("environ", [{}, {"GREENWORKER_TASK_BEGINS_GREEN": "yes"}], ids=["default", "green"])
+@pytest.mark.parametrize("environ", [{}, {"GREENWORKER_TASK_THREAD_SAFE": "yes"}], ids=["default", "green"])
 def test_a_crash_and_a_command_during_standby_reach_the_new_generation(service, environ):
     with service.running(**environ) as worker:
         deploy(service, worker, "new", SLOW_EXPORT)

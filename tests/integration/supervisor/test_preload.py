@@ -31,7 +31,7 @@ NODES = ("worker", "worker-2", "worker-3")
 NODE_READY = r"@\S+ ready$"
 MODES = {
     "default": (),
-    "green": ("--task-begins-green",),
+    "green": ("--thread-safe",),
     "eventlet": ("-P", "eventlet", "--worker-preload"),
     "threads": ("-P", "threads", "--worker-preload"),
 }

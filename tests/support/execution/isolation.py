@@ -10,7 +10,7 @@ from tests.support.scene import Scene
 from tests.support.worker import Worker
 
 # Runs the tasks of a Celery project green, as --thread-safe does
-BEGIN_GREEN = {"task": {"begins_green": "yes"}}
+BEGIN_GREEN = {"task": {"thread_safe": "yes"}}
 # Leaves ``shop`` without green tasks, so that its worker is not patched
 NO_GREEN_TASK = {"task tests.*_green": {"isolation": "process"}}
 

@@ -17,7 +17,7 @@ class Shop:
         self.environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "no_proxy": "", "NO_PROXY": ""}
 
     def worker(self, *arguments, name="worker", **sections):
-        ini = {"task child.*": {"isolation": "process"}, "task green.*": {"begins_green": "yes"}, **sections}
+        ini = {"task child.*": {"isolation": "process"}, "task green.*": {"thread_safe": "yes"}, **sections}
         files = {"shop.py": load_program("services/shop")}
         options = {"ini": ini, "files": files, "environ": self.environ, "arguments": arguments, "name": name}
         return Worker(self.scene.folder, app="shop", **options)

@@ -55,4 +55,4 @@ def test_short_help_has_twenty_of_the_real_options(capsys: pytest.CaptureFixture
 @pytest.mark.parametrize(("isolation", "warns"), [("process", True), ("auto", False)])
 def test_thread_safe_with_isolation_process_is_a_warning(capsys, isolation, warns):
     assert run(["check-config", "--thread-safe", "--isolation", isolation]) == 0
-    assert ("--thread-safe ([task] begins_green) has no effect" in "".join(capsys.readouterr())) == warns
+    assert ("--thread-safe ([task] thread_safe) has no effect" in "".join(capsys.readouterr())) == warns

@@ -13,7 +13,7 @@ from greenworker.control.diagnosis.losses import check_locks, check_losses
 from greenworker.control.diagnosis.model import max_running
 from greenworker.control.diagnosis.tasks import summarize_tasks
 from greenworker.control.diagnosis.vitals import NodeVitals
-from greenworker.execution.isolation.advice.symptoms import Symptom
+from greenworker.execution.scheduling.symptoms import Symptom
 from greenworker.execution.scheduling.tally import Bursts, RunTally
 from tests.support.diagnosis import summary, with_facts
 

@@ -131,7 +131,7 @@ class Arbiter:
             assert limit is not None
             call = Call(caller, number, host, self._line(limit), run, time.monotonic(), *flags)
             calls[number] = call
-            self.waits.on_arrival(host, limit.pattern)
+            self.waits.on_arrival(host, limit)
             self._enqueue(call, [calls[each] for each in enclosing if each in calls])
         elif number not in calls:
             return

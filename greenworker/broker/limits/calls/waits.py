@@ -7,6 +7,8 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
+from greenworker.broker.limits.calls.rules import HostLimit
+
 MAX_HOSTS = 500  # that are remembered, besides those for which calls wait
 MAX_LISTED = 20
 NEW_WEIGHT = 0.05  # of a call in the mean: roughly the last twenty count
@@ -15,7 +17,7 @@ RECENT = 60.0  # seconds
 
 @dataclass(slots=True)
 class _Waits:
-    pattern: str
+    limit: HostLimit
     waiting: int = 0
     calls: int = 0
     seconds: float = 0.0
@@ -25,7 +27,12 @@ class _Waits:
     def describe(self) -> dict[str, Any]:
         """``wait_seconds`` is the wait of a recent call, or for how long the line has stood still."""
         seconds = max(self.seconds, time.monotonic() - self.moved_at) if self.waiting else self.seconds
-        return {"waiting": self.waiting, "wait_seconds": seconds, "reason": f"[host {self.pattern}]"}
+        return {
+            "waiting": self.waiting,
+            "wait_seconds": seconds,
+            "limit": self.limit.max_running or None,
+            "reason": f"[host {self.limit.pattern}]",
+        }
 
 
 class HostWaits:
@@ -34,8 +41,8 @@ class HostWaits:
     def __init__(self) -> None:
         self._hosts: dict[str, _Waits] = {}  # the least recently called first
 
-    def on_arrival(self, host: str, pattern: str) -> None:
-        waits = self._hosts[host] = self._hosts.pop(host, _Waits(pattern))
+    def on_arrival(self, host: str, limit: HostLimit) -> None:
+        waits = self._hosts[host] = self._hosts.pop(host, _Waits(limit))
         if not waits.waiting:
             waits.moved_at = time.monotonic()
         waits.waiting += 1

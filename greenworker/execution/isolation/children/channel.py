@@ -24,7 +24,6 @@ from greenworker.base.stopwatch import Breakdown
 from greenworker.execution.outcome import Outcome
 from greenworker.protocol.display import RemoteValue, bounded_repr, safe_str
 from greenworker.protocol.message import Envelope, TaskMessage
-from greenworker.watch.shared_state.hazards import Hazard
 
 INTERRUPT_SIGNAL = signal.SIGRTMAX - 2  # not SIGUSR1 or SIGUSR2, for which tasks install their own handlers
 LENGTH = struct.Struct("Q")
@@ -44,7 +43,6 @@ class Job(NamedTuple):
     acks_late: bool
     has_limits: bool
     state: Any
-    is_examined: bool = False  # for shared state
 
     def flatten(self) -> tuple[Any, ...]:
         """Return it as plain tuples. Pickle looks up each class on both sides, which takes longer than all the rest."""
@@ -73,27 +71,18 @@ class ReportKind(enum.IntEnum):
     DONE = 4  # with a flattened JobResult, or for a Call with its result and whether the child must be replaced
     STACK = 5  # with the job's number and the locations of its body and of its threads, every few seconds
     OBSERVED = 6  # with the job's number and an Observation
-    OBSTACLE = 7  # with the job's number and a reason against green threads: the task has forked, for example
-    PAUSED = 8  # the time limits stop while the run is examined
-    RESUMED = 9  # with the seconds that the body has had so far
-    INTERIM = 10  # with a state for Handoff.receive_interim, which cannot wait until the child is DONE
-    HANDLING = 11  # the project's handler for SIGTERM has taken a termination, so the task may go on
+    PAUSED = 7  # the time limits stop while the run waits for a full database server
+    RESUMED = 8  # with the seconds that the body has had so far
+    INTERIM = 9  # with a state for Handoff.receive_interim, which cannot wait until the child is DONE
+    HANDLING = 10  # the project's handler for SIGTERM has taken a termination, so the task may go on
 
 
 class Usage(NamedTuple):
-    """What a run took, in seconds: in total, and of wanting a CPU. Neither includes the ``examination``."""
+    """What a run took, in seconds: in total, of computing, and of waiting for a core."""
 
     total: float
     cpu: float
-    core_wait: float = 0.0  # the part of ``cpu`` in which it had none
-    examination: float = 0.0
-
-
-class Examined(NamedTuple):
-    """What an examined run has shown."""
-
-    is_conclusive: bool
-    hazards: list[Hazard]
+    core_wait: float
 
 
 class JobResult(NamedTuple):
@@ -104,18 +93,17 @@ class JobResult(NamedTuple):
     usage: Usage
     retire: bool
     breakdown: Breakdown | None = None
-    examined: Examined | None = None
 
     def flatten(self) -> tuple[Any, ...]:
         """See ``Job.flatten``."""
         breakdown = self.breakdown and tuple(self.breakdown)
-        return self.outcome, self.state, tuple(self.usage), self.retire, breakdown, self.examined
+        return self.outcome, self.state, tuple(self.usage), self.retire, breakdown
 
     @classmethod
     def unflatten(
-        cls, outcome: Outcome, state: Any, usage: tuple[float, ...], retire: bool, breakdown: Any, *rest: Any
+        cls, outcome: Outcome, state: Any, usage: tuple[float, ...], retire: bool, breakdown: Any
     ) -> JobResult:
-        return cls(outcome, state, Usage(*usage), retire, breakdown and Breakdown(*breakdown), *rest)
+        return cls(outcome, state, Usage(*usage), retire, breakdown and Breakdown(*breakdown))
 
 
 def frame(data: bytes) -> bytes:

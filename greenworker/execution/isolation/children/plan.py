@@ -6,12 +6,6 @@ from greenworker.base.records import record
 from greenworker.settings.baseline import has_default_concurrency, has_fixed_concurrency
 from greenworker.settings.model import Settings
 
-IDLE_AUTO = (
-    "concurrency = auto only lets more green tasks run at once, and no task is green, so {} run at once in child "
-    "processes. In a prefork project, isolation = auto means process too. greenworker doctor says which tasks could "
-    "run green"
-)
-
 
 @record
 class ChildPlan:
@@ -32,10 +26,11 @@ def plan_children(settings: Settings, *, cores: int, is_default_green: bool) -> 
     own_cores = _share(cores, settings)
     if is_default_green:
         return ChildPlan(own_cores, assured=own_cores, is_default=True)
-    follows_slots = has_fixed_concurrency(settings)
-    most = worker.slots.maximum if follows_slots else worker.min_concurrency or own_cores
-    is_default = has_default_concurrency(settings) or not (follows_slots or worker.min_concurrency)
-    return ChildPlan(most, assured=min(own_cores, most), follows_slots=follows_slots, is_default=is_default)
+    if not has_fixed_concurrency(settings):
+        return ChildPlan(own_cores, assured=own_cores, is_default=True)
+    most = worker.slots.maximum
+    is_default = has_default_concurrency(settings)
+    return ChildPlan(most, assured=min(own_cores, most), follows_slots=True, is_default=is_default)
 
 
 def _share(total: int, settings: Settings) -> int:

@@ -39,9 +39,9 @@ class ChildPool:
         """The ids of all children."""
         return sorted(child.pid for child in (*self._busy.copy(), *self._idle.copy()))
 
-    def acquire(self, preferred: ChildProcess | None = None) -> ChildProcess:
+    def acquire(self) -> ChildProcess:
         """Return an idle child or a new one. Raise OSError if none can be started."""
-        while (child := self._take_idle(preferred)) is not None and not child.is_alive():
+        while (child := self._take_idle()) is not None and not child.is_alive():
             self._retire(child)
         child = child or self._start()
         self._busy.add(child)
@@ -59,13 +59,12 @@ class ChildPool:
             self._indexes.discard(index)
             raise
 
-    def _take_idle(self, preferred: ChildProcess | None = None) -> ChildProcess | None:
+    def _take_idle(self) -> ChildProcess | None:
         with self._lock:
             idle = list(self._idle)
             if not idle:
                 return None
-            # Otherwise take the most recently used, so that the others can time out.
-            child = preferred if preferred is not None and preferred in idle else idle[-1]
+            child = idle[-1]  # the most recently used, so that the others can time out
             entry = self._idle.pop(child)
         entry.cancel()
         return child

@@ -30,7 +30,6 @@ from greenworker.errors import StopTask, TerminateTask, WorkerLostError
 from greenworker.execution.isolation.children.channel import (
     INTERRUPT_SIGNAL,
     Call,
-    Examined,
     Job,
     JobResult,
     Receiver,
@@ -40,7 +39,6 @@ from greenworker.execution.isolation.children.channel import (
 )
 from greenworker.execution.isolation.children.fork_server import ForkServer, kill_group
 from greenworker.execution.isolation.children.handoff import Handoff, handoff_failure
-from greenworker.execution.isolation.children.overhead import Overhead
 from greenworker.execution.middleware.base import HookLists
 from greenworker.execution.outcome import Outcome, Revoked, TimedOut
 from greenworker.execution.request import Request
@@ -50,7 +48,6 @@ logger = logging.getLogger(__name__)
 
 # All in seconds
 KILL_DELAY = 1.0
-MIN_EXTENSION = 0.02  # of a time limit, for the overhead of an examination
 JOB_TIMEOUT = 60.0  # for a child to read its job
 EXIT_TIMEOUT = 10.0  # for worker_process_shutdown
 
@@ -70,16 +67,12 @@ class ChildServices:
 class ChildProcess:
     """One child. It implements ``execution.request.Child``. One slot uses it at a time; any thread may ``throw``.
 
-    ``crashed``, ``usage``, ``obstacles`` and ``examined`` describe its last task. A ``retired`` child gets no more.
+    ``crashed`` and ``usage`` describe its last task. A ``retired`` child gets no more.
     """
 
     def __init__(self, services: ChildServices, index: int) -> None:
         """Start a child, and wait until it is ready. Raise OSError."""
-        self.crashed = self.retired = self.has_job = False
-        self.examines = False  # its next task
-        self.examined: Examined | None = None
-        self.obstacles: set[str] = set()  # see ReportKind.OBSTACLE
-        self.job_started_at = 0.0  # monotonic
+        self.crashed = self.retired = False
         self.index = index
         self.usage: Usage | None = None
         self.stack: Sequence[Location] = ()  # of its running task, innermost first, if that has run for a few seconds
@@ -92,7 +85,6 @@ class ChildProcess:
         self._exit_code: int | None = None
         self._entries: list[TimerEntry] = []
         self._kill_entry: TimerEntry | None = None  # the one that kills it after its task was told to stop
-        self._overhead: Overhead | None = None  # of its current job, if that is examined
         self._jobs, jobs = socket.socketpair()
         self._reports, reports = socket.socketpair()
         with ExitStack() as stack:
@@ -126,8 +118,7 @@ class ChildProcess:
             before_run(request)
         handoff, state, after = self._services.handoff, None, hooks.after_run
         try:
-            outcome, state, self.usage, retire, request.breakdown, self.examined = self._run(request)
-            request.started_at += self.usage.examination  # so that no figure counts it
+            outcome, state, self.usage, retire, request.breakdown = self._run(request)
             self.retired, after = self.retired or retire, hooks.after_child
         except (EOFError, OSError):
             reason = f"Worker exited prematurely: {_describe_exit(self._kill())}."
@@ -139,7 +130,7 @@ class ChildProcess:
             self._kill()
             outcome = handoff_failure(request, exc)
         finally:
-            self.has_job, self.stack = False, ()
+            self.stack = ()
             self.thread_stacks = ()
             self._cancel_timers()
             self._is_interrupted = False
@@ -150,8 +141,6 @@ class ChildProcess:
 
     def _run(self, request: Request) -> JobResult:
         delivery, self.usage = request.delivery, None
-        self.obstacles.clear()
-        self._overhead = Overhead(self.pid) if self.examines else None
         is_paused = False
         job = Job(
             self._number,
@@ -161,11 +150,8 @@ class ChildProcess:
             request.acks_late,
             bool(request.time_limit or request.soft_time_limit),
             self._services.handoff.export(request, self.pid),
-            self.examines,
         )
         self._jobs.sendall(frame(pickle.dumps(job.flatten())))
-        self.job_started_at = time.monotonic()
-        self.has_job = True
         while True:
             kind, value = self._receiver.receive()
             if kind == ReportKind.DONE:
@@ -179,7 +165,7 @@ class ChildProcess:
                     request.note_success()
             elif kind == ReportKind.PAUSED:
                 if is_paused := not self._is_interrupted:  # otherwise the remaining timers stand
-                    self._pause_limits()
+                    self._cancel_timers()
             elif kind == ReportKind.RESUMED:
                 if is_paused:
                     self._start_limits(request, value)
@@ -211,38 +197,23 @@ class ChildProcess:
             return
         elif kind == ReportKind.STACK:
             _, self.stack, self.thread_stacks = value
-        elif kind == ReportKind.OBSTACLE:
-            self.obstacles.add(value[1])
         elif (report := current_report()) is not None:
             report(value[1])
 
     def _start_limits(self, request: Request, used: float = 0.0) -> None:
-        if self._overhead is not None:
-            self._overhead.resume()
         soft, hard = request.soft_time_limit, request.time_limit
         if soft is not None:
-            self._set_limit(self._number, soft - used, partial(self._soft_limit, request, soft))
+            self._set_limit(soft - used, partial(self._soft_limit, request, soft))
         if hard is not None:
-            self._set_limit(self._number, hard - used, partial(self._hard_limit, request, hard))
+            self._set_limit(hard - used, partial(self._hard_limit, request, hard))
 
-    def _pause_limits(self) -> None:
-        self._cancel_timers()
-        if self._overhead is not None:
-            self._overhead.update()
-
-    def _set_limit(self, number: int, delay: float, enforce: Callable[[], None], extension: float = 0.0) -> None:
-        on_due = partial(self._on_limit_due, number, enforce, extension)
+    def _set_limit(self, delay: float, enforce: Callable[[], None]) -> None:
+        on_due = partial(self._on_limit_due, self._number, enforce)
         self._entries.append(self._services.timer.call_later(delay, on_due))
 
-    def _on_limit_due(self, number: int, enforce: Callable[[], None], extension: float) -> None:
-        """Enforce a limit, unless the examination may have taken more time than its ``extension`` so far."""
-        if number != self._number:  # with native threads, that job may have ended while its limit was being extended
-            return
-        overhead = 0.0 if self._overhead is None else self._overhead.update()
-        if overhead < extension + MIN_EXTENSION:
+    def _on_limit_due(self, number: int, enforce: Callable[[], None]) -> None:
+        if number == self._number:  # with native threads, that job may have ended just as its limit fell due
             enforce()
-        else:
-            self._set_limit(number, overhead - extension, enforce, overhead)
 
     def _soft_limit(self, request: Request, limit: float) -> None:
         logger.info("Task %s has reached its soft time limit of %g s", request, limit)

@@ -145,7 +145,7 @@ class FairQueue(WaitingQueue):
 
     def waiting_flows(self, line: Line) -> Iterable[Flow]:
         """Return the flows of a line whose task name takes turns."""
-        return self._rotations[line.stats.task.name, line.lane].entries
+        return self._rotations[line.stats.name, line.lane].entries
 
     def note_start(self, request: Request) -> None:
         self.starts += 1
@@ -179,7 +179,7 @@ class FairQueue(WaitingQueue):
     # --- the order --------------------------------------------------------------------------------------------------
 
     def add(self, request: Request, stats: TaskStats, is_first: bool = False) -> None:
-        if stats.task.name not in self.rules:
+        if stats.name not in self.rules:
             super().add(request, stats, is_first)
             return
         if not request.number:  # so that a message from a side queue does not go to the front
@@ -198,7 +198,7 @@ class FairQueue(WaitingQueue):
     def remove(self, request: Request) -> None:
         line = request.line
         super().remove(request)
-        if line.stats.task.name not in self.rules:
+        if line.stats.name not in self.rules:
             return
         flow = self._flow_of[request]
         flow.waiting.remove(request)
@@ -216,7 +216,7 @@ class FairQueue(WaitingQueue):
 
     def staying(self, line: Line) -> int:
         """Leave out the backlogs of large keys, or a rate limit would delay the keys behind them on the broker."""
-        rotation = self._rotations.get((line.stats.task.name, line.lane))
+        rotation = self._rotations.get((line.stats.name, line.lane))
         return len(line if rotation is None else rotation.staying)
 
     def least_urgent(self, stats: TaskStats, queue: str) -> Iterator[Request]:
@@ -245,7 +245,7 @@ class FairQueue(WaitingQueue):
         candidates = []
         best: dict[str, Flow] = {}
         for line in lines:
-            rotation = self._rotations.get((line.stats.task.name, line.lane))
+            rotation = self._rotations.get((line.stats.name, line.lane))
             was_put_in_front = line[0].number < 0
             if rotation is None or was_put_in_front:
                 candidates.append(line[0])

@@ -203,7 +203,7 @@ class FairParking(Gate, Middleware):
             return []
         self._overdue_at = now + MAX_WAIT / 20
         with self._lock:
-            lines = [line for line in self.queue.lines() if line.stats.task.name in self.queue.rules]
+            lines = [line for line in self.queue.lines() if line.stats.name in self.queue.rules]
             overdue = [request for line in lines for request in line if now > request.received_at + MAX_WAIT]
         for request in overdue:
             self._slow_until[request.name] = now + SLOW_TIME
@@ -243,7 +243,7 @@ class FairParking(Gate, Middleware):
         waiting_since = {}
         flows: list[Flow] = []
         for line in self.queue.lines():
-            rule = self.queue.rules.get(line.stats.task.name)
+            rule = self.queue.rules.get(line.stats.name)
             if rule is None or (rule.is_implied and line.stats.held_by(now) is None):
                 continue  # while nothing else holds its tasks, ``max_running`` parks them itself
             waiting_since[rule.task] = self._waiting_since.get(rule.task, now)

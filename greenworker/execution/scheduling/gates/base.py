@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Container
 
 from greenworker.base.records import record
@@ -48,10 +47,6 @@ class Gate:
     def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
         """Answer whether the request may start now. This is asked again and again while it waits, for any gate."""
         raise NotImplementedError
-
-    def room(self, stats: TaskStats, now: float) -> int:
-        """Return how many more tasks of a name it would surely let pass, for a worker that receives no others."""
-        return sys.maxsize
 
     def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
         """Count the start of a request that has passed all gates."""

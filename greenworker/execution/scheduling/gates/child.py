@@ -12,8 +12,8 @@ from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 
 from greenworker.base.clock import Timer
-from greenworker.execution.isolation.advice.examinations import Examinations
 from greenworker.execution.isolation.children.allowance import ChildAllowance
+from greenworker.execution.isolation.children.measures import ChildMeasures
 from greenworker.execution.isolation.children.pool import ChildPool
 from greenworker.execution.isolation.children.process import ChildProcess
 from greenworker.execution.middleware.base import Middleware
@@ -45,7 +45,6 @@ class ChildGate(Gate, Middleware):
         names: Container[str],
         pool: ChildPool,
         allowance: ChildAllowance,
-        examinations: Examinations,
         timer: Timer,
         restart: Callable[[], None],
         first_children: int = 0,
@@ -57,7 +56,7 @@ class ChildGate(Gate, Middleware):
         self.names = names
         self.pool = pool
         self.allowance = allowance
-        self.examinations = examinations
+        self.measures = ChildMeasures()
         self._first_children = first_children
         self._timer = timer
         self._restart = restart
@@ -101,16 +100,14 @@ class ChildGate(Gate, Middleware):
     def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
         if request in self._reserved:
             return None
-        if batch.lacks_child or not self.room(stats, batch.now):
+        if batch.lacks_child or not self._has_room(batch.now):
             batch.lacks_child = True
             return CHILD
         self._reserved.add(request)
         return None
 
-    def room(self, stats: TaskStats, now: float) -> int:
-        if now < self._retry_at:
-            return 0
-        return max(0, self.allowance.children() - len(self._reserved) - len(self._borrowers))
+    def _has_room(self, now: float) -> bool:
+        return now >= self._retry_at and self.busy < self.allowance.children()
 
     def on_wait(self, request: Request) -> None:
         self._reserved.discard(request)
@@ -123,12 +120,11 @@ class ChildGate(Gate, Middleware):
         if request not in self._reserved:
             return request.name not in self.names
         try:
-            child = self.pool.acquire(self.examinations.examiner(request.name))
+            child = self.pool.acquire()
         except OSError as exc:
             self._start_failed(exc, request.name)
             self._reserved.discard(request)
             return False
-        self.examinations.assign(request.name, child)
         request.child = child
         self._measure_later()
         return True

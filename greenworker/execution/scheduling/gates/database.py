@@ -58,7 +58,7 @@ class DatabaseGate(Gate):
     def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
         if stats.pool_waiters > 0:
             return PROJECT_POOL
-        if stats.meets_full_pool and stats.starting > stats.task.running // POOL_DIVISOR:
+        if stats.meets_full_pool and stats.starting > stats.running // POOL_DIVISOR:
             return LOOP  # only a task that has started shows whether the pool is full again
         connections = self._connections
         if not stats.uses_database or connections is None:
@@ -72,13 +72,6 @@ class DatabaseGate(Gate):
             return None if _has_stalled(stats, batch.now, MIN_STALL) else DATABASE
         return None
 
-    def room(self, stats: TaskStats, now: float) -> int:
-        if stats.pool_waiters > 0:
-            return 0
-        if not stats.uses_database or self._connections is None:
-            return super().room(stats, now)
-        return self._connections.free_permits()
-
     def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
         if stats.uses_database:
             batch.database_starts += 1
@@ -86,7 +79,7 @@ class DatabaseGate(Gate):
     def on_database_entered(self, run: object) -> None:
         """Note that a task holds a connection or waits for one. Any thread may call this."""
         if isinstance(run, TaskRun):
-            run.statistics.connection_users.add(run.stats.task.name)
+            run.statistics.connection_users.add(run.stats.name)
             run.database_since = self._now()
             run.database_uses += 1
             run.stats.in_database += 1

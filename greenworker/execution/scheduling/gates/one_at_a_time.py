@@ -19,9 +19,6 @@ class OneAtATimeGate(Gate):
         self._has_max_running = has_max_running
 
     def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
-        return None if self.room(stats, batch.now) else ONE_AT_A_TIME
-
-    def room(self, stats: TaskStats, now: float) -> int:
-        if self._has_max_running(stats.task.name):
-            return super().room(stats, now)
-        return int(not stats.task.running)
+        if stats.running and not self._has_max_running(stats.name):
+            return ONE_AT_A_TIME
+        return None

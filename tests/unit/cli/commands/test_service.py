@@ -79,7 +79,7 @@ def test_flags_become_a_short_ini_file_and_nothing_is_written(install, tmp_path)
     worker = preview.settings.worker
     assert (worker.app, worker.queues, worker.concurrency) == ("proj", ("mail", "hooks"), 100)
     assert (worker.directory, worker.user, worker.processes) == (str(tmp_path), USER, 1)
-    assert preview.settings.task.begins_green
+    assert preview.settings.task.thread_safe
     assert preview.settings.beat.enabled
     assert preview.settings.log.format == "text"
     assert "UMask=0027" in preview.files["20-install.conf"]

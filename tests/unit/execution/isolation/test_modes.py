@@ -10,7 +10,7 @@ from greenworker.celery_compat.config.settings import with_project
 from greenworker.execution.isolation.modes import MAP_TASKS, Modes, ini_lines
 from greenworker.settings import load_settings
 
-THREAD_SAFE = "[task]\nbegins_green = yes\n"
+THREAD_SAFE = "[task]\nthread_safe = yes\n"
 ONE_SLOT = "[worker]\nconcurrency = 1\n"
 
 
@@ -82,10 +82,10 @@ def test_the_default_applies_to_all_tasks_and_needs_only_one_kind_of_process(mak
         ("[task shop.mail]\nisolation = green", None, "green process"),
         ("[task shop.mail]\nisolation = process", "green", "process process"),
         ("[task shop.mail]\nisolation = auto", None, "process process"),
-        ("[task]\nisolation = process\n[task shop.mail]\nisolation = auto\nbegins_green = yes", None, "green process"),
-        ("[task shop.mail]\nbegins_green = yes", None, "green process"),
-        ("[task shop.mail]\nbegins_green = yes", "process", "process process"),
-        (f"{THREAD_SAFE}[task shop.mail]\nbegins_green = no", None, "process green"),
+        ("[task]\nisolation = process\n[task shop.mail]\nisolation = auto\nthread_safe = yes", None, "green process"),
+        ("[task shop.mail]\nthread_safe = yes", None, "green process"),
+        ("[task shop.mail]\nthread_safe = yes", "process", "process process"),
+        (f"{THREAD_SAFE}[task shop.mail]\nthread_safe = no", None, "process green"),
     ],
 )
 def test_a_section_overrides_the_option_which_overrides_the_default(make_app, ini, option, expected):

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from greenworker.base.host_failures import CERTAIN, INTERRUPTED, host_failure
 from greenworker.broker.limits.verdict import with_causes
-from greenworker.execution.auto_concurrency.policy import Observed
+from greenworker.execution.calls.counts import Observed
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
 from greenworker.execution.request import Request
 from greenworker.protocol.display import safe_str
@@ -53,7 +53,7 @@ def symptom_of(request: Request, outcome: Outcome) -> Symptom | None:
         observed = Observed()
     if isinstance(outcome, Failed) and outcome.expected:
         return None
-    if observed.refused_by or isinstance(outcome.error, ConnectionRefusedError):
+    if observed.has_refusal or isinstance(outcome.error, ConnectionRefusedError):
         return REFUSAL
     symptom = _own_symptom(outcome, observed)
     if symptom is None or symptom.is_sign:

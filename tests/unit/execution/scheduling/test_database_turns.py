@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from greenworker.execution.auto_concurrency.database import MIN_IN_DATABASE, DatabaseLimit
+from greenworker.execution.scheduling.database_turns import MIN_IN_DATABASE, DatabaseLimit
 
 seeds = pytest.mark.parametrize("seed", range(5))
 

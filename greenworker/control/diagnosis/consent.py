@@ -1,0 +1,37 @@
+"""What the owner vouches for with each setting that can change an outcome, and how to check it.
+
+The doctor's file and the warning about a held task share these words. Neither ever makes such a setting itself.
+"""
+
+from __future__ import annotations
+
+USUAL_CALLS = 100  # No measurement shows what a service takes, so the advice begins modestly, and makes it a condition.
+GROWTH = 4  # times the present concurrency, if that is more
+SPARE = 2  # times the runs that would fill the cores, because a run's times vary
+MAX_CONCURRENCY = 1_000
+
+OVERLAP = (
+    "that its runs can overlap in one process: that neither the task nor anything that it calls keeps a run's data in "
+    "a global or in a file named after the process, skips its work while another run holds a lock, opens a database "
+    "connection of its own, forks, or crashes the process"
+)
+CHECK_OVERLAP = (
+    "To check that, read its code, and run its tests with pytest --watch-shared-state, or a worker with "
+    "-I greenworker.watch.celery_worker"
+)
+SEPARATE = "that no task counts on sharing a global, a cache in memory or a lock with all other runs"
+CHECK_SEPARATE = "To check that, look for the globals that one task fills and another reads"
+CHECK_SERVICES = (
+    "To check that, look up the limits of the hosts that greenworker inspect services lists, and of your database. "
+    "State a lower one as max_running in [host NAME], because a refused call is lost unless its task retries"
+)
+
+
+def services_take(count: int) -> str:
+    return f"your services take {count:,} calls at once"
+
+
+def proposed_concurrency(present: int, fills_cores: int) -> int:
+    """Return the tasks at once to propose. ``fills_cores`` is how many would keep the worker's processes busy."""
+    modest = max(USUAL_CALLS, GROWTH * present)
+    return min(SPARE * fills_cores, modest, MAX_CONCURRENCY)
