@@ -21,7 +21,7 @@ jobs:
     with:
       long: ${{ matrix.tests }} --rotation=${{ github.run_number }}
       dependencies: newest
-  # The jobs above run on the oldest Python, which the newest Django does not support. The tag 3 is the latest release.
+  # The jobs above run on the oldest Python. The tag 3 is the latest release.
   newest:
     uses: ./.github/workflows/tests.yml
     with:

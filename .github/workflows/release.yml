@@ -22,12 +22,11 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: |
-            3.11
             3.12
             3.13
             3.14
             3.15
-      - run: scripts/package python3.11 python3.12 python3.13 python3.14 python3.15
+      - run: scripts/package python3.12 python3.13 python3.14 python3.15
       - name: Check that the tag matches the package's version
         run: |
           if [ ! -f "dist/greenworker-${GITHUB_REF_NAME#v}.tar.gz" ]; then

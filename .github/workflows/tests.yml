@@ -15,7 +15,7 @@ on:
       python:
         description: That Python, as a tag of its Docker image
         type: string
-        default: "3.11"
+        default: "3.12"
       dependencies:
         description: The versions to install, locked or newest
         type: string
@@ -38,7 +38,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ${{ fromJSON(inputs.long && format('["{0}"]', inputs.python) || '["3.11", "3.12", "3.13", "3.14", "3.15"]') }}
+        python: ${{ fromJSON(inputs.long && format('["{0}"]', inputs.python) || '["3.12", "3.13", "3.14", "3.15"]') }}
     # The scripts install Debian's packages as root. On the runner itself, Chromium's packages are snaps, and AppArmor
     # restricts user namespaces.
     container:

@@ -17,17 +17,13 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
-import gc
 import logging
 import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from functools import partial
-from itertools import compress
-from operator import call
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from greenworker.base.clock import backoff
 
@@ -72,26 +68,6 @@ def run_with_restart(
                 log("Thread %r failed; restarting it in %g s", name, RESTART_DELAY, exc_info=sys.exc_info())
         if (pause or time.sleep)(RESTART_DELAY):
             return
-
-
-def without_gc(function: Callable[..., Returned], *args: Any) -> Returned:
-    """Call the C function ``function`` while neither the garbage collector nor another thread can run.
-
-    This is the only safe way to read another thread's frames on Python 3.11: creating a frame object can trigger a
-    collection, a finalizer can release the GIL, and the other thread can then free the frames being read.
-
-    All steps run in a single C call. With Python code between them, two threads could leave the collector disabled, or
-    enable it in the middle of each other's call.
-    """
-    enabled: list[bool] = []
-    save = partial(enabled.extend, map(call, [gc.isenabled]))
-    restore: Callable[[], Any] = partial(list, map(call, compress([gc.enable], enabled)))
-    steps: Sequence[Callable[[], Any]] = save, gc.disable, partial(function, *args), restore
-    try:
-        returned: Returned = list(map(call, steps))[2]
-    finally:
-        restore()  # idempotent
-    return returned
 
 
 class Pacer:

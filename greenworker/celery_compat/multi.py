@@ -33,7 +33,7 @@ def node_arguments(arguments: Sequence[str]) -> list[list[str]]:
     options.parse()
     parser = multi.MultiParser()
     node_class = multi.Node  # it would create the directories of the pid and log files
-    parser.Node = multi.Node = _node_flags  # older versions of Celery ignore the parser's attribute
+    parser.Node = multi.Node = _node_flags  # Celery 5.6 ignores the parser's attribute
     try:
         nodes = list(parser.parse(options))
     finally:

@@ -226,12 +226,8 @@ class GeventBackend(Backend):
         hub = get_hub()
         share(type(hub), "wait")  # also covers time.sleep
         share(type(hub.resolver), "getaddrinfo", "getnameinfo", "gethostbyaddr", "gethostbyname", "gethostbyname_ex")
-        if hasattr(gevent.thread, "_start_new_greenlet"):  # since gevent 24.10
-            share(gevent.thread, "_start_new_greenlet")
-        else:
-            share(threading, "_start_new_thread")
-        if hasattr(gevent.thread, "_ThreadHandle"):  # Python 3.13 and later
-            share(gevent.thread._ThreadHandle, "join")
+        share(gevent.thread, "_start_new_greenlet")
+        share(gevent.thread._ThreadHandle, "join")
         share(gevent.thread.LockType, "acquire", "release")
         share(gevent.socket.socket, "_wait", "_internal_connect", "_drop_events_and_close", "shutdown")
         share(gevent.subprocess.Popen, "__init__", "communicate", "poll", "wait")

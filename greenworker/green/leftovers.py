@@ -96,10 +96,9 @@ def _leave_gevent(lock_class: Any) -> None:
     from gevent.socket import socket as green_socket
 
     monkey.saved.clear()  # libraries ask it whether the process is patched
-    hooks = getattr(sys.modules["gevent.threading"], "_ForkHooks", None)
+    hooks = sys.modules["gevent.threading"]._ForkHooks
     for name in "before_fork_in_parent", "after_fork_in_child":  # they would give the main thread a greenlet's id
-        if hasattr(hooks, name):
-            forward_calls(getattr(hooks, name), lambda self: None)
+        forward_calls(getattr(hooks, name), lambda self: None)
     get_hub().loop.reset_sigchld()
     signal.signal(signal.SIGCHLD, signal.getsignal(signal.SIGCHLD) or signal.SIG_DFL)  # libev's reaps every process
     _poll_for_locks(lock_class, lambda lock: BoundedSemaphore.acquire(lock, False))

@@ -12,7 +12,6 @@ from types import FrameType
 from typing import Any
 
 from greenworker.base.current import context_for_thread
-from greenworker.base.threads import without_gc
 from greenworker.green.base import Backend, Owner, SlotBody, SlotHandle
 from greenworker.green.patching import inherit_context_in_threads
 
@@ -92,7 +91,7 @@ class NativeSlot:
         return False
 
     def frame(self) -> FrameType | None:
-        return without_gc(sys._current_frames).get(self.thread_id)
+        return sys._current_frames().get(self.thread_id)
 
     def reset_context(self) -> bool:
         """Return False: Python code cannot replace a thread's context."""

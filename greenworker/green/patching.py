@@ -121,10 +121,6 @@ def _patch_green(pool: str) -> tuple[PatchFinding, ...]:
         patch_processes(pool, patch_when_imported)
     if guard.is_usable("tls_contexts"):
         pin_context_setters()
-    if sys.version_info < (3, 12):
-        from greenworker.green.cached_properties import yield_for_cached_properties
-
-        yield_for_cached_properties()
     if pool == "gevent" and sys.version_info >= (3, 15):  # eventlet would hand out a module that is half loaded
         from greenworker.green.lazy_imports import separate_lazy_imports
 

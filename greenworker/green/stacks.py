@@ -2,8 +2,8 @@
 
 The watchdog threads use this module. They must never block on a lock, and logging's handlers take locks.
 
-Rule: frames of other threads are read only through this module, because ``f_back``, ``f_locals`` and ``cr_frame`` can
-otherwise crash the process (see ``without_gc``). ``f_code``, ``f_lineno`` and ``f_globals`` are safe.
+Rule: the stack of another thread is walked only through this module, which does that in a single C call. With Python
+code between the steps, the thread could return or switch greenlets, and free the frames that are being read.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from operator import methodcaller
 from types import FrameType
 from typing import Any
 
-from greenworker.base.threads import run_with_restart, without_gc
+from greenworker.base.threads import run_with_restart
 from greenworker.green.base import Backend
 
 if sys.platform != "win32":
@@ -51,7 +51,7 @@ def thread_stack(thread: int) -> list[FrameType]:
 
 def all_thread_stacks(without: int | None = None) -> list[list[FrameType]]:
     """Return the ``thread_stack`` of each native thread."""
-    return [thread_stack(thread) for thread in without_gc(sys._current_frames) if thread != without]
+    return [thread_stack(thread) for thread in sys._current_frames() if thread != without]
 
 
 def locations_of(stack: Iterable[FrameType]) -> list[Location]:
@@ -65,7 +65,7 @@ def stack_from(frame: FrameType | None) -> list[FrameType]:
 
 
 def _walk(innermost: Iterable[Any]) -> list[FrameType]:
-    return without_gc(list, takewhile(bool, accumulate(chain(innermost, repeat("f_back")), getattr)))
+    return list(takewhile(bool, accumulate(chain(innermost, repeat("f_back")), getattr)))
 
 
 def get_local(frame: FrameType, name: str) -> Any:
@@ -74,7 +74,7 @@ def get_local(frame: FrameType, name: str) -> Any:
     Never use this on a task's frames: reading ``f_locals`` keeps its values alive and finalizes those of the previous
     read.
     """
-    return without_gc(getattr, frame, "f_locals").get(name)
+    return frame.f_locals.get(name)
 
 
 def with_coroutine(stack: list[tuple[FrameType, int]]) -> list[tuple[FrameType, int]]:
@@ -96,14 +96,10 @@ def _awaited_by(future: Any) -> list[tuple[FrameType, int]]:
 def awaited(coroutine: Any) -> list[tuple[FrameType, int]]:
     """Return the frames and line numbers of a chain of awaiting coroutines, innermost first."""
     stack: list[tuple[FrameType, int]] = []
-    while (frame := _frame_of(coroutine, "cr_frame") or _frame_of(coroutine, "gi_frame")) is not None:
+    while (frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None)) is not None:
         stack.insert(0, (frame, frame.f_lineno))
         coroutine = getattr(coroutine, "cr_await", getattr(coroutine, "gi_yieldfrom", None))
     return stack
-
-
-def _frame_of(coroutine: Any, attribute: str) -> Any:
-    return without_gc(getattr, coroutine, attribute, None)
 
 
 def describe_task(name: str, id: str) -> str:

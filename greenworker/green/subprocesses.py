@@ -76,8 +76,6 @@ def _close_at_once(waits: Waits) -> None:
     from gevent import get_hub
 
     deferred_close = os.close
-    if deferred_close is posix.close:  # gevent before 25.8
-        return
 
     def close(fd: int) -> None:
         is_watched = waits.is_hub_thread() and get_hub().loop.closing_fd(fd)

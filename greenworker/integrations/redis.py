@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
@@ -16,10 +15,6 @@ def install(_threads: object) -> None:
     plain = redis.ConnectionPool
     blocking = redis.BlockingConnectionPool
     for_asyncio = redis.asyncio.ConnectionPool if hasattr(redis, "asyncio") else object  # redis-py 4 does not import it
-
-    if redis.__version__.startswith(("4.4.", "4.5.")):  # https://github.com/redis/redis-py/issues/2499, fixed in 4.5.5
-        for name in "send_packed_command", "read_response":
-            setattr(redis.Connection, name, _closing_if_interrupted(getattr(redis.Connection, name)))
 
     def is_full(error: Exception) -> bool:
         return str(error) in ("Too many connections", "No connection available.")
@@ -43,18 +38,3 @@ def install(_threads: object) -> None:
     blocking.get_connection = with_waiting(get, is_full, describe)
     if hasattr(for_asyncio, "get_available_connection"):  # not in the first releases of redis-py 5
         for_asyncio.get_available_connection = with_waiting(for_asyncio.get_available_connection, is_full, describe)
-
-
-def _closing_if_interrupted(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Close the connection if a time limit interrupts ``method``. Otherwise the next task would get its reply."""
-
-    @wraps(method)
-    def closing(connection: Any, *args: Any, **kwargs: Any) -> Any:
-        try:
-            return method(connection, *args, **kwargs)
-        except BaseException as exc:
-            if not isinstance(exc, Exception):  # redis-py handles those
-                connection.disconnect()
-            raise
-
-    return closing

@@ -11,7 +11,7 @@ from contextvars import Context
 from types import FrameType
 from typing import Any
 
-from greenworker.base.threads import LoopThread, without_gc
+from greenworker.base.threads import LoopThread
 from greenworker.pool.base import Capabilities, Job, Pool, PoolClosedError, Run, RunState
 from greenworker.pool.slots import JobRun
 
@@ -73,7 +73,7 @@ class SoloPool(Pool):
         self._wake()
 
     def frame_of(self, run: JobRun) -> FrameType | None:
-        return without_gc(sys._current_frames).get(self._thread) if run.state is RunState.RUNNING else None
+        return sys._current_frames().get(self._thread) if run.state is RunState.RUNNING else None
 
     def run_waiting(self) -> bool:
         if self._current is not None:  # called from within a job

@@ -1,7 +1,7 @@
 """Prints requirements, one on each line: those of the named dependency group, or else all, including the package's.
 
 It runs before anything is installed, so it uses only the standard library. pip can install a group only from 25.1 on,
-which is newer than the one that comes with Python 3.11.
+which is newer than the one that comes with Python 3.12.
 """
 
 import configparser

@@ -15,7 +15,6 @@ from tests.support.worker import Worker
 # A worker with the locked versions, or with one of the pools, does not need these.
 NOT_ALWAYS_PATCHED = {
     *("redis:Connection.read_response", "redis:Connection.send_packed_command"),  # redis-py 4
-    "functools:RLock",  # Python 3.11
     "psycopg.waiting:wait_connect",  # eventlet
     "threading:_start_new_thread",
     "threading:_start_joinable_thread",

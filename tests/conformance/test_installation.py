@@ -13,14 +13,14 @@ import httpx
 import pytest
 
 from greenworker.cli.project import OLDEST_DJANGO
-from tests.support.celery_compat.celery_versions import install, python_with
+from tests.support.celery_compat.celery_versions import python_with
 from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.polling import wait_until
 from tests.support.programs import PROGRAMS, load_program
 from tests.support.scene import BROKERS, OpenScene
 from tests.support.worker import REPOSITORY, Worker, environment
 
-PINS = ("celery==5.4.0", "redis==5.0.8")
+PINS = ("celery==5.6.2", "redis==5.0.8")
 # The tests that show where old releases differ from new ones
 SENSITIVE_TESTS = (
     "tests/integration/broker/amqp/test_amqp_tls.py::test_unanswered_handshake_times_out",
@@ -79,16 +79,16 @@ def check_project(folder: Path, celery_version: str, broker: str, backend: str) 
     [requirements("celery", "redis"), [*requirements("celery", "redis"), *PINS], requirements()],
     ids=["extras alone", "extras with the pins", "as the guide says"],
 )
-def test_a_project_with_celery_5_4_and_redis_5(wanted: list[str], tmp_path: Path, redis_url: str) -> None:
-    pip(tmp_path, "install", "--no-compile", *PINS, "kombu==5.4.2")
+def test_a_project_with_celery_5_6_and_redis_5(wanted: list[str], tmp_path: Path, redis_url: str) -> None:
+    pip(tmp_path, "install", "--no-compile", *PINS, "kombu==5.6.2")
     pip(tmp_path, "install", "--no-compile", *wanted)
-    check_project(tmp_path, "5.4.0", redis_url, redis_url)
+    check_project(tmp_path, "5.6.2", redis_url, redis_url)
 
 
 @pytest.mark.packages
 @pytest.mark.timeout(900)
 def test_a_projects_lock_is_left_alone(tmp_path: Path) -> None:
-    pins = ["celery==5.3.1", "kombu==5.3.1", "amqp==5.1.1", "redis==4.3.6", "h11==0.12.0", "prometheus-client==0.16.0"]
+    pins = ["celery==5.6.0", "kombu==5.6.0", "amqp==5.1.1", "redis==4.6.0", "h11==0.12.0", "prometheus-client==0.16.0"]
     pip(tmp_path, "install", "--no-compile", *pins)
     locked = set(pip(tmp_path, "freeze").split())
     pip(tmp_path, "install", "--no-compile", *requirements())
@@ -106,16 +106,6 @@ def test_constraints_keep_a_greenlet_that_the_newest_gevent_rejects(tmp_path: Pa
     assert "greenlet==3.1.1" in pip(tmp_path, "freeze").split()
 
 
-@pytest.mark.packages
-def test_interrupted_task_leaves_no_reply_behind_in_redis_py_4_5(open_scene: OpenScene, redis_url: str) -> None:
-    packages = install("redis-4.5.4", ["--no-compile", "redis==4.5.4"])
-    scene = open_scene(app="interrupted:app", results=True)
-    environ = {"PYTHONPATH": f"{packages}:{PROGRAMS}/installation:{REPOSITORY}", "REDIS": redis_url}
-    with scene.worker(environ=environ):
-        assert scene.call("interrupted.wait").get(timeout=30, propagate=False) != "unreachable"
-        assert scene.run("interrupted.echo") == ["4.5.4", "mine"]
-
-
 def test_the_manual_lists_the_floors_that_pip_does_not_check() -> None:
     page = (REPOSITORY / "docs/getting-started/install.md").read_text()
     rows = re.findall(r"^\| ([\w-]+) \| ([\d.]+) \|", page, re.MULTILINE)
@@ -128,7 +118,7 @@ def test_the_manual_lists_the_floors_that_pip_does_not_check() -> None:
 @pytest.fixture(scope="module")
 def oldest(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder whose virtual environment has the floors."""
-    if sys.version_info >= (3, 12):
+    if sys.version_info >= (3, 13):
         pytest.skip("old releases support only the oldest Python")
     folder = tmp_path_factory.mktemp("oldest")
     pins = [f"{name}=={version}" for name, version in floors().items()]
@@ -190,8 +180,8 @@ def test_sensitive_tests_on_the_floors(oldest: Path, tmp_path: Path) -> None:
 @pytest.mark.packages
 @pytest.mark.timeout(900)
 def test_celery_on_the_floors(oldest: Path, redis_url: str, rabbitmq_url: str) -> None:
-    check_project(oldest, "5.3.0", redis_url, redis_url)
-    check_project(oldest, "5.3.0", rabbitmq_url, f"db+sqlite:///{oldest}/results.sqlite")
+    check_project(oldest, "5.6.0", redis_url, redis_url)
+    check_project(oldest, "5.6.0", rabbitmq_url, f"db+sqlite:///{oldest}/results.sqlite")
     multi = [oldest / "venv/bin/python", "-m", "greenworker", "multi", "start", "one@host"]
     done = subprocess.run(multi, cwd=REPOSITORY, capture_output=True, text=True, timeout=60, check=False)
     assert "greenworker worker --detach -n one@host" in done.stderr

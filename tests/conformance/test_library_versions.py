@@ -97,7 +97,7 @@ def test_integration(package, age, tmp_path):
     rows = [row for row in INTEGRATIONS.values() if row.tested.requirement == package]
     requirement = package
     if age == "oldest":
-        if sys.version_info >= (3, 12):
+        if sys.version_info >= (3, 13):
             pytest.skip("old releases support only the oldest Python")
         requirement += f"=={rows[0].tested.oldest}.*"
     packages = install(f"{rows[0].name}-{age}", ["--no-compile", requirement], timeout=300.0)

@@ -27,7 +27,7 @@ CLIENT = "from proj import parts\nprint(*parts.delay().get(timeout=30))\n" + loa
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        pytest.param(NEWER, "Celery 5.99.0 is newer than the tested versions (5.3 to 5.7)", id="newer"),
+        pytest.param(NEWER, "Celery 5.99.0 is newer than the tested versions (5.6 to 5.7)", id="newer"),
         pytest.param(
             "import celery.app.trace, celery.utils.threads\ndel celery.utils.threads._LocalStack\n",
             "lacks celery.utils.threads:_LocalStack",
@@ -70,10 +70,10 @@ def test_tasks_use_celerys_own_tracer_and_backend(
             id="import",
         ),
         pytest.param(
-            ["celery==5.2.7", "billiard==3.6.*", "pytz"],
+            ["celery==5.5.3", "kombu==5.5.4"],
             "",
-            "expected Celery 5.3 to 5.7, got 5.2.7: pip install",
-            id="Celery 5.2",
+            "expected Celery 5.6 to 5.7, got 5.5.3: pip install",
+            id="Celery 5.5",
             marks=pytest.mark.packages,
         ),
         pytest.param(

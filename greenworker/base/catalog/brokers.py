@@ -4,7 +4,7 @@ from greenworker.base.catalog.integrations import REDIS
 from greenworker.base.catalog.rows import Kind, Row, Versions
 
 AMQP = Versions("amqp", "5.1", "5.4")
-KOMBU = Versions("kombu", "5.3", "5.7")
+KOMBU = Versions("kombu", "5.6", "5.7")
 
 # The rows without which a worker cannot use a broker, by the name of its driver
 REQUIRED_BY_DRIVER = {

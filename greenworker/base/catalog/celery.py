@@ -3,7 +3,7 @@
 from greenworker.base.catalog.brokers import KOMBU
 from greenworker.base.catalog.rows import Kind, Row, Versions
 
-CELERY = Versions("celery", "5.3", "5.7")
+CELERY = Versions("celery", "5.6", "5.7")
 
 ROWS = (
     Row(

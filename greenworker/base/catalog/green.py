@@ -2,9 +2,9 @@
 
 from greenworker.base.catalog.rows import Kind, Row, Versions
 
-BILLIARD = Versions("billiard", "4.1", "4.3")
-GEVENT = Versions("gevent", "23.9", "26.9")
-EVENTLET = Versions("eventlet", "0.33", "0.41")
+BILLIARD = Versions("billiard", "4.2", "4.3")
+GEVENT = Versions("gevent", "25.9", "26.9")
+EVENTLET = Versions("eventlet", "0.34", "0.41")
 
 ROWS = (
     Row(
@@ -36,12 +36,10 @@ ROWS = (
         private_names={
             "gevent.hub": "_get_hub set_hub",
             "gevent.socket:socket": "_wait _internal_connect _drop_events_and_close _read_event _write_event _sock",
-            "gevent.thread": "_start_new_greenlet>=24.11 _ThreadHandle>=24.11",
-            "gevent.threading": "_ForkHooks>=24.11",
+            "gevent.thread": "_start_new_greenlet _ThreadHandle",
+            "gevent.threading": "_ForkHooks",
         },
-        unchecked_names={
-            "threading": "_start_new_thread _set_sentinel",
-        },
+        unchecked_names={"threading": "_set_sentinel"},
     ),
     Row(
         name="eventlet",
@@ -122,16 +120,6 @@ ROWS = (
         code="green/patching.py",
         patches={"threading:Condition": "_is_owned"},
         private_names={"threading:Condition": "_is_owned", "threading:Condition()": "_lock"},
-    ),
-    Row(
-        name="cached_property",
-        kind=Kind.BUILT_IN,
-        change="On Python 3.11, waiting for a `cached_property` lets other tasks run.",
-        reason="All instances share one native lock.",
-        upstream=("https://github.com/python/cpython/issues/87634",),
-        loss="The worker can hang if `asyncio.to_thread` computes the same property",
-        code="green/cached_properties.py",
-        patches={"functools": "RLock"},
     ),
     Row(
         name="lazy_imports",
@@ -370,7 +358,7 @@ ROWS = (
         },
         optional_names={"asyncio:Runner()": "_context"},
         unchecked_names={
-            "asyncio.tasks": "_all_tasks _scheduled_tasks",
+            "asyncio.tasks": "_scheduled_tasks",
             "asyncio.tasks:_GatheringFuture()": "_children",
             "asyncio.unix_events": "_UnixSelectorEventLoop",
             "asyncio.unix_events:_UnixDefaultEventLoopPolicy._Local": "_set_called",

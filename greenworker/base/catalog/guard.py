@@ -90,7 +90,7 @@ def parse_version(version: str) -> tuple[int, ...]:
 
 
 def describe_versions(tested: Versions) -> str:
-    """Return a text such as "kombu 5.8.0 (tested: kombu 5.3 to 5.7)"."""
+    """Return a text such as "kombu 5.8.0 (tested: kombu 5.6 to 5.7)"."""
     installed = _installed_version(tested.package) or "of an unknown version"
     return f"{tested.package} {installed} (tested: {tested})"
 

@@ -49,7 +49,7 @@ class Versions(NamedTuple):
         return f"{self.package} {self.oldest} to {self.newest}"
 
 
-PYTHON = Versions("Python", "3.11", "3.15")
+PYTHON = Versions("Python", "3.12", "3.15")
 
 
 class Row(NamedTuple):

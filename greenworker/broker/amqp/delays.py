@@ -4,7 +4,7 @@ These are the exchanges and queues of Celery's native delayed delivery. There ar
 and a queue. A message expires from that queue after 2**level seconds and moves to the next lower level. The first 28
 words of the routing key are the delay in binary, so a message waits only in the queues whose TTLs add up to its delay.
 The topology is declared on first use. Celery's clients share it, so it must equal what kombu declares
-(``kombu.transport.native_delayed_delivery``). That module is not used, because kombu has it only since 5.5.
+(``kombu.transport.native_delayed_delivery``).
 
 Two routes lead from the last exchange to the destination queue:
 

@@ -39,7 +39,6 @@ from greenworker.broker.heartbeat_writer import HeartbeatWriter
 from greenworker.broker.redis.address import Login, RedisAddress, parse_address
 from greenworker.broker.redis.keys import DEFAULT_LAYOUT, Layout
 from greenworker.broker.redis.master import (
-    REDIS_PY,
     Connections,
     Master,
     SentinelMaster,
@@ -105,8 +104,7 @@ _END = b"\r\n"
 _BULK, _INTEGER, _ARRAY, _STATUS, _ERROR = b"$:*+-"
 _CONNECTIONS = Connections()  # all of this process, over TCP
 _MASTERS: dict[str, Master] = {}  # shared by the whole process, so that one failover is noticed once
-_Parser: Any = DefaultParser  # only some releases of redis-py annotate it
-_parse_error = _Parser(socket_read_size=1).parse_error  # not a class method in redis-py 4.3
+_parse_error: Any = DefaultParser.parse_error  # only some releases of redis-py annotate it
 
 
 def error_code(error: ResponseError) -> str:
@@ -329,8 +327,6 @@ def _connection(address: RedisAddress, options: ConnectionOptions) -> Any:
     """Create a redis-py connection, without connecting it. Its timeout is for the login; each call sets its own."""
     arguments = {"db": address.database, **_login(address.login), **timeouts(options.connect_timeout)}
     if address.path is not None:
-        if REDIS_PY < (4, 6):  # socket_timeout applies instead
-            del arguments["socket_connect_timeout"]
         return UnixDomainSocketConnection(path=address.path, **arguments)  # type: ignore[no-untyped-call, abstract]
     host, port = address.hosts[0]
     kind, tls = (SSLConnection, tls_options(options)) if address.tls else (Connection, {})
@@ -381,8 +377,6 @@ def following(kind: type[Any], master: Master | None) -> type[Any]:
 
 
 def _login(login: Login) -> dict[str, Any]:
-    if login.provider and REDIS_PY < (4, 4):
-        raise LoginRefusedError("credential_provider in a Redis URL needs redis-py 4.4 or later: upgrade redis-py")
     if login.provider:
         return {"credential_provider": _credential_provider(login.provider)}
     return {"username": login.username, "password": login.password}
@@ -414,12 +408,8 @@ def tls_options(options: ConnectionOptions) -> dict[str, Any]:
     }
 
 
-def _is_wrong_login(exc: Exception) -> bool:
-    return isinstance(exc, AuthenticationError) or str(exc).startswith("WRONGPASS")  # redis-py 4.3 has no class for it
-
-
 def _error_class(exc: Exception) -> type[BrokerError]:
-    refused = _is_wrong_login(exc) or isinstance(exc, NoPermissionError)
+    refused = isinstance(exc, (AuthenticationError, NoPermissionError))
     untrusted = any(isinstance(cause, ssl.SSLCertVerificationError) for cause in (exc.__cause__, exc.__context__))
     return LoginRefusedError if refused or untrusted else BrokerError
 
@@ -427,7 +417,7 @@ def _error_class(exc: Exception) -> type[BrokerError]:
 def _reason(exc: Exception, section: str, *, tls: bool) -> str:
     if isinstance(exc, BusyLoadingError):
         return "it is still starting and loading its data from disk"
-    if _is_wrong_login(exc):
+    if isinstance(exc, AuthenticationError):
         return f"login refused: check the user and password in [{section}] url ({exc})"
     if isinstance(exc, ResponseError):
         return describe_error(exc)

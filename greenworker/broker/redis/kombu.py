@@ -72,7 +72,7 @@ def lossless_channel(channel: type[Any]) -> type[Any]:
             command: Sequence[Any]
             if self._is_waiting:
                 key = self.global_keyprefix + lists[0][0]
-                seconds = timeout or getattr(self.connection, "brpop_timeout", 1)  # kombu sets it since 5.6
+                seconds = timeout or self.connection.brpop_timeout
                 moves = ("BLMOVE", key, key, "RIGHT", "RIGHT", seconds)
                 command = moves if self._has_blmove else ("BRPOP", f"{key}{self.sep}none", seconds)
             else:

@@ -286,7 +286,6 @@ class SharedDatabase(SharedBackend):
     """The mixin for SQLAlchemy. Outside its prefork children, Celery would otherwise connect for each call."""
 
     def __init__(self, *, connections: int, **kwargs: Any) -> None:
-        from celery.backends.database.session import SessionManager
         from sqlalchemy.pool import QueuePool
 
         self._preparing = threading.Lock()
@@ -295,8 +294,6 @@ class SharedDatabase(SharedBackend):
             options.update(poolclass=QueuePool, pool_size=connections, max_overflow=0)
         options = {"pool_pre_ping": True, **options}
         super().__init__(connections=connections, engine_options=options, **kwargs)
-        if not hasattr(self, "session_manager"):  # before Celery 5.5
-            self.session_manager = SessionManager()
         self.session_manager.forked = True  # makes Celery cache the engine and its connections
         self.session_manager.get_engine(self.url, **self.engine_options)  # raises if the URL's driver is missing
 

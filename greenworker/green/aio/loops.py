@@ -364,7 +364,7 @@ def _track_tasks_per_loop() -> None:
     fixes this.
     """
     tasks: Any = asyncio.tasks
-    process_tasks = tasks._all_tasks if sys.version_info < (3, 12) else tasks._scheduled_tasks
+    process_tasks = tasks._scheduled_tasks
     add_to_all, find_in_all = process_tasks.add, asyncio.all_tasks
 
     def add(task: asyncio.Task[Any]) -> None:

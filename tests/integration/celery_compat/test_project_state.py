@@ -168,8 +168,8 @@ def test_a_hard_time_limit_kills_subprocesses_unless_they_are_detached(project: 
 
 
 @pytest.mark.packages
-def test_task_ignore_result_overrides_message_in_celery_5_5(redis_url: str, tmp_path: Path) -> None:
-    path = os.pathsep.join(map(str, (celery_versions.packages("5.5"), tmp_path, REPOSITORY)))
+def test_task_ignore_result_overrides_message_before_celery_5_6_3(redis_url: str, tmp_path: Path) -> None:
+    path = os.pathsep.join(map(str, (celery_versions.packages("5.6.0"), tmp_path, REPOSITORY)))
     environ = {"BROKER": redis_url, "PYTHONPATH": path}
     worker = Worker(tmp_path, app="project", files=FILES, environ=environ, arguments=["-c", "1"])
     with worker, open_client(redis_url) as client:

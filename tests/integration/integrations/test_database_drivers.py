@@ -139,11 +139,11 @@ def test_mysqlclient(mysql: tuple[Path, Path], pool: str, program: str) -> None:
 
 
 @pytest.mark.packages
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="old releases support only the oldest Python")
+@pytest.mark.skipif(sys.version_info >= (3, 13), reason="old releases support only the oldest Python")
 def test_oldest_mysqlclient(mysql: tuple[Path, Path]) -> None:
     oldest = INTEGRATIONS["mysql"].tested.oldest
     prefix = ROOT / ".cache" / f"mysqlclient-{oldest}"
-    conda_install(prefix, "python=3.11", f"mysqlclient={oldest}")
+    conda_install(prefix, "python=3.12", f"mysqlclient={oldest}")
     env = {"LD_PRELOAD": str(prefix / "lib/libstdc++.so.6")}
-    packages = prefix / "lib/python3.11/site-packages"
+    packages = prefix / "lib/python3.12/site-packages"
     run_patched("gevent", load_program("libraries/with_mysqlclient"), str(packages), str(mysql[1]), env=env)

@@ -1,37 +1,33 @@
-"""A native thread computes a cached property, for which it needs the hub. Meanwhile, a green thread asks for it."""
+"""A native thread holds the lock of kombu's cached property and needs the hub. A green thread asks for it too."""
 
 import asyncio
 import faulthandler
-import functools
 import threading
 
-import kombu.utils
+from kombu.utils import cached_property
 
 faulthandler.dump_traceback_later(20, exit=True)
 
-
-def check(cached_property):
-    has_begun, may_end = threading.Event(), threading.Event()
-
-    class Project:
-        @cached_property
-        def client(self):
-            has_begun.set()
-            assert may_end.wait(30)
-            return "connected"
-
-    async def read_in_thread():
-        return await asyncio.to_thread(lambda: Project().client)
-
-    found = []
-    native = threading.Thread(target=lambda: found.append(asyncio.run(read_in_thread())))
-    native.start()
-    assert has_begun.wait(30)
-    threading.Timer(0.01, may_end.set).start()
-    found.append(Project().client)
-    native.join(30)
-    assert found == ["connected", "connected"], found
+has_begun, may_end = threading.Event(), threading.Event()
 
 
-check(functools.cached_property)
-check(kombu.utils.cached_property)
+class Project:
+    @cached_property
+    def client(self):
+        has_begun.set()
+        assert may_end.wait(30)
+        return "connected"
+
+
+async def read_in_thread():
+    return await asyncio.to_thread(lambda: Project().client)
+
+
+found = []
+native = threading.Thread(target=lambda: found.append(asyncio.run(read_in_thread())))
+native.start()
+assert has_begun.wait(30)
+threading.Timer(0.01, may_end.set).start()
+found.append(Project().client)
+native.join(30)
+assert found == ["connected", "connected"], found

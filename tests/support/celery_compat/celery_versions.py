@@ -18,9 +18,7 @@ from tests.support.worker import REPOSITORY
 
 INSTALL_TIMEOUT = 50.0
 VERSIONS = {
-    "5.3": ("celery==5.3.*", "kombu==5.6.*", "redis==5.0.*"),  # what pip picks if a project pins redis-py 5
-    "5.4": ("celery==5.4.*", "kombu==5.7.*"),  # and if it does not
-    "5.5": ("celery==5.5.*", "kombu==5.5.*"),  # requires kombu < 5.6
+    "5.6.0": ("celery==5.6.0", "kombu==5.7.*"),  # it has no upper bound for kombu
     "5.6": ("celery==5.6.*", "kombu==5.6.*"),
 }
 

@@ -46,7 +46,7 @@ def litter(seconds: float) -> str:
             descend(random.randrange(20, 800))
     finally:
         gc.set_threshold(*before)
-    return "survived" if gc.isenabled() else "the collector was left disabled"
+    return "survived"
 
 
 @app.task(name="watchdog.fail_once")

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import gc
 import ssl
-import sys
 import threading
 import weakref
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -33,20 +30,6 @@ def test_the_innermost_frame_is_first() -> None:
     thread.join()
     assert names.index("inner") + 1 == names.index("outer")
     assert thread_stack(0) == []
-
-
-@pytest.mark.parametrize("enabled", [True, False])
-def test_concurrent_stack_reads_preserve_gc_state(enabled: bool) -> None:
-    main, interval = threading.get_ident(), sys.getswitchinterval()
-    sys.setswitchinterval(1e-6)
-    (gc.enable if enabled else gc.disable)()
-    try:
-        with ThreadPoolExecutor(4) as threads:
-            assert all(threads.map(lambda _: all(thread_stack(main) for _ in range(2_000)), range(4)))
-        assert gc.isenabled() is enabled
-    finally:
-        gc.enable()
-        sys.setswitchinterval(interval)
 
 
 def test_the_locals_of_a_task_are_not_kept_alive() -> None:
