@@ -31,9 +31,6 @@ class Settlement(enum.Enum):
     REPLACED = "replaced"  # acked by the broker in the same atomic step that published its replacement
 
 
-ACK = Settlement.ACK  # enum member lookup is slow in Python 3.11, and every task needs this one
-
-
 class Channel(Protocol):
     """The path a delivery arrived on and is settled through: an AMQP channel, or for other brokers the source."""
 
@@ -138,7 +135,7 @@ class Delivery:
 
     def ack(self) -> bool:
         """Acknowledge the message, so that the broker deletes it."""
-        return self.settle(ACK)
+        return self.settle(Settlement.ACK)
 
     def requeue(self) -> bool:
         """Return the message to its queue, for this or another worker."""

@@ -34,7 +34,7 @@ from greenworker.app.task import Task
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.consumer.handlers import ReceivedMessage
 from greenworker.errors import StopTask
-from greenworker.execution.request import RUNNING, Request, cache_run_options
+from greenworker.execution.request import Request, Stage, cache_run_options
 from greenworker.protocol.message import Envelope, TaskMessage, as_sent, embed, encode_task
 from greenworker.protocol.waiting import WAITING_SINCE
 
@@ -294,9 +294,9 @@ def has_own_call(task: Any) -> bool:
 def own_request(task_id: str | None) -> CeleryRequest | None:
     """Return the current request if it has this id and is not settled yet."""
     request = CURRENT.get()
-    return (
-        request if isinstance(request, CeleryRequest) and request.id == task_id and request.stage is RUNNING else None
-    )
+    if isinstance(request, CeleryRequest) and request.id == task_id and request.stage is Stage.RUNNING:
+        return request
+    return None
 
 
 def exception_info(exc: BaseException, traceback: str | None = None) -> ExceptionInfo:

@@ -18,7 +18,7 @@ from typing import Any
 
 from greenworker.base.clock import Timer
 from greenworker.broker.connection import ConnectionLostError
-from greenworker.broker.delivery import ACK, Envelope
+from greenworker.broker.delivery import Envelope, Settlement
 from greenworker.broker.source import Source
 from greenworker.broker.virtual import encode_message, message_properties
 from greenworker.errors import EncodeError
@@ -129,7 +129,7 @@ class EarlyAcks:
                 postponed = True
             else:
                 self._record(request)
-                request.settle(ACK)
+                request.settle(Settlement.ACK)
                 self._sent.append(request)
         stored = False
         if source is not None:

@@ -24,7 +24,7 @@ from greenworker.app.context import CURRENT
 from greenworker.app.retries import deciding_exception
 from greenworker.app.typed.calls import TypedCall
 from greenworker.base.clock import Clock, Timer
-from greenworker.broker.delivery import ACK, Settlement
+from greenworker.broker.delivery import Settlement
 from greenworker.broker.results.record import unstorable
 from greenworker.errors import EncodeError, Ignore, Reject, Retry, SoftTimeLimitExceeded, StopTask
 from greenworker.execution import coroutines
@@ -43,7 +43,7 @@ from greenworker.execution.outcome import (
     Succeeded,
     TimedOut,
 )
-from greenworker.execution.request import FINISH, RUNNING, SETTLE, SETTLED, START, Request, RunningLimits
+from greenworker.execution.request import Move, Request, RunningLimits, Stage
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.settlement import Settler, log_unstorable
 from greenworker.green.rollback import DeadlockError
@@ -94,7 +94,7 @@ class TaskExecutor:
         on_overdue: OnOverdue,
         on_stuck: OnStuck,
         limits: bool,
-        ack_early: Callable[[Request], None] = lambda request: request.settle(ACK),
+        ack_early: Callable[[Request], None] = lambda request: request.settle(Settlement.ACK),
         postpone: Callable[[Request], None] = lambda request: None,
         start_limits: StartLimits | None = None,
     ) -> None:
@@ -127,11 +127,11 @@ class TaskExecutor:
         is_postponed = False
         try:
             if not self._may_start(request, hooks):
-                is_postponed = request.stage is not SETTLED
+                is_postponed = request.stage is not Stage.SETTLED
                 return
             request.run = run
             request.started_at = self._clock.monotonic()
-            request.move(START)
+            request.move(Move.START)
             outcome = self._reason_to_skip(request)
             if outcome is None and not request.acks_late:
                 self._ack_early(request)
@@ -146,8 +146,8 @@ class TaskExecutor:
             else:
                 for on_skipped in hooks.on_skipped:
                     on_skipped(request, outcome)
-            if request.stage is RUNNING:
-                request.move(FINISH)
+            if request.stage is Stage.RUNNING:
+                request.move(Move.FINISH)
                 self._settler.settle(request, outcome)
             else:
                 level = logging.DEBUG if isinstance(outcome, Requeued) else logging.WARNING  # expected at shutdown
@@ -181,7 +181,7 @@ class TaskExecutor:
         is_delivery_lost = request.delivery.channel.closed and request.delivery.settled is None
         if is_delivery_lost:
             # The connection was lost after dispatch, so another worker may be running this message by now.
-            request.move(SETTLE)
+            request.move(Move.SETTLE)
             self._requeue(request)
             return False
         return True
@@ -329,7 +329,7 @@ def _after_checkpoints(request: Request, outcome: Outcome) -> Outcome:
     if context.stopped_at_checkpoint and not isinstance(outcome, Revoked):
         return Requeued(at_checkpoint=True)
     outcome = _failed_if_unstorable(request, outcome)
-    if isinstance(outcome, Succeeded) and request.stage is RUNNING:  # otherwise its message has been requeued
+    if isinstance(outcome, Succeeded) and request.stage is Stage.RUNNING:  # otherwise its message has been requeued
         request.task.run_checkpoints.delete(context)
     return outcome
 

@@ -92,16 +92,9 @@ def identity_of(message: TaskMessage) -> Identity:
     return message.id
 
 
-# Looking up an enum member is slow in Python 3.11, and these are used for every task.
-_RECEIVED = Stage.RECEIVED
 WAITING = Stage.WAITING
-RUNNING = Stage.RUNNING
-FINISHED = Stage.FINISHED
-SETTLED = Stage.SETTLED
 SUBMIT = Move.SUBMIT
 START = Move.START
-FINISH = Move.FINISH
-SETTLE = Move.SETTLE
 
 
 class IllegalStageError(RuntimeError):
@@ -199,7 +192,7 @@ class Request:
         self.weight = self.call_weight = (
             1  # the runs that its time and its calls stand for: see execution/scheduling/sampling
         )
-        self.stage = _RECEIVED
+        self.stage = Stage.RECEIVED
         self.line: Any = None  # the line in which it waits: see execution/scheduling/queue
         self.number = 0  # decides its position in that line
         self.run: Run | None = None

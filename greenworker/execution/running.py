@@ -16,7 +16,7 @@ from greenworker.execution.executor import with_traceback
 from greenworker.execution.interruption import interrupt
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.outcome import Outcome, Requeued, Revoked, TimedOut
-from greenworker.execution.request import FINISH, RUNNING, IllegalStageError, Request
+from greenworker.execution.request import IllegalStageError, Move, Request, Stage
 from greenworker.execution.settlement import Settler
 from greenworker.pool.base import Pool, Run
 from greenworker.protocol.stamps import stamps_of
@@ -40,7 +40,7 @@ class RunningTasks:
         """Return the running requests with one of these ids or stamps."""
         return [
             request
-            for request in self._ledger.at(RUNNING)
+            for request in self._ledger.at(Stage.RUNNING)
             if request.id in ids or (stamps and not set(stamps).isdisjoint(stamps_of(request.message)))
         ]
 
@@ -64,7 +64,7 @@ class RunningTasks:
 
     def terminate_all(self, pattern: str, *, requeue: bool) -> int:
         """Like ``terminate``, for the tasks whose names match. With ``requeue``, they run again from the start."""
-        running = [each for each in self._ledger.at(RUNNING) if patterns.matches(each.name, pattern)]
+        running = [each for each in self._ledger.at(Stage.RUNNING) if patterns.matches(each.name, pattern)]
         return self._terminate(running, Requeued(terminated=True) if requeue else Revoked("terminated"))
 
     def _terminate(self, running: Collection[Request], outcome: Outcome, error: type[Exception] | None = None) -> int:
@@ -123,11 +123,11 @@ class RunningTasks:
         return len(running)
 
     def _all(self, acked: bool) -> list[Request]:
-        return [request for request in self._ledger.at(RUNNING) if acked or request.delivery.settled is None]
+        return [request for request in self._ledger.at(Stage.RUNNING) if acked or request.delivery.settled is None]
 
     def _settle(self, request: Request, outcome: Outcome) -> None:
         try:
-            request.move(FINISH)
+            request.move(Move.FINISH)
         except IllegalStageError:
             return  # the body finished first, with an outcome of its own
         self._settler.settle(request, outcome)

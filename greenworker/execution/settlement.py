@@ -35,7 +35,7 @@ from greenworker.app.retries import retry_message
 from greenworker.app.send.unique import release_lock
 from greenworker.base.clock import Clock, Timer
 from greenworker.broker.dead_letters import DeadLetters
-from greenworker.broker.delivery import ACK, Delivery, QueueSpec, Settlement
+from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Addition, Fate, Replacer
 from greenworker.broker.results.record import unstorable
@@ -64,7 +64,7 @@ from greenworker.execution.outcome import (
     Succeeded,
     TimedOut,
 )
-from greenworker.execution.request import FINISHED, SETTLE, Request
+from greenworker.execution.request import Move, Request, Stage
 from greenworker.protocol.dead_letters import CRASHED, REJECTED, UNKNOWN
 from greenworker.protocol.debounce import DEBOUNCED
 from greenworker.protocol.message import TaskMessage, as_sent
@@ -98,10 +98,6 @@ class Disposal(enum.Enum):
     REPUBLISH = "publish a copy, because it was acked early or has stopped at a checkpoint"
     LOST = "cannot be requeued, because it was acked early"
 
-
-# Looking up an enum member is slow in Python 3.11, and these are used for every task.
-_ACK = Disposal.ACK
-_LOST = Disposal.LOST
 
 # The outcomes after which another message takes the task's place. Celery's Task.replace ends by raising Ignore.
 _REPLACED = (Retried, Ignored)
@@ -173,10 +169,10 @@ class Settler:
         disposal = early if acked else late
         if not succeeded and _needs_copy(outcome, acked=acked):
             disposal = Disposal.REPUBLISH
-        elif disposal is _LOST:
+        elif disposal is Disposal.LOST:
             outcome = _report_lost(request, outcome)
-            disposal = _ACK
-        if not succeeded and disposal is _ACK:
+            disposal = Disposal.ACK
+        if not succeeded and disposal is Disposal.ACK:
             self.keep_failed(request, outcome)
         links: Sequence[Link] = ()
         if request.message.linked:
@@ -192,7 +188,7 @@ class Settler:
             links = successors
 
         # Nearly every task has nothing to publish, and takes a fast path that saves the generator's 2 microseconds.
-        has_nothing_to_publish = disposal is _ACK and not links
+        has_nothing_to_publish = disposal is Disposal.ACK and not links
         has_parts_to_count = has_nothing_to_publish and request.message.linked and self.parts(request, outcome)
         if has_nothing_to_publish and not has_parts_to_count:
             if write_result is None:
@@ -228,8 +224,8 @@ class Settler:
         self._notify(request, outcome)
 
         # 4. Publish what follows the task.
-        settlement = ACK
-        if links or disposal is not _ACK:
+        settlement = Settlement.ACK
+        if links or disposal is not Disposal.ACK:
             settlement = yield from self._publish(request, outcome, disposal, links)
 
         # 5. Settle the message. Often the last publish has acked it, but not a redelivery that arrived meanwhile.
@@ -243,7 +239,7 @@ class Settler:
         hooks = self._middleware.returned if request.returned else self._middleware.new
         for hook in hooks.after_store:
             hook(request, outcome)
-        request.settle(ACK)
+        request.settle(Settlement.ACK)
         self._release(request)
 
     # --- step 1: what a subclass may override -------------------------------------------------------------------
@@ -360,7 +356,7 @@ class Settler:
             case Disposal.RETRY, Retried() as retried if not retried.retry.sent:  # sent: the task has done it itself
                 yield from self._publish_retry(request, retried)
         yield from self._publish_links(request, links)
-        return ACK
+        return Settlement.ACK
 
     def _publish_links(self, request: Request, links: Sequence[Link]) -> Steps[None]:
         """Publish ``links`` one at a time. The last one replaces the request's message, which acks it."""
@@ -450,11 +446,11 @@ class Settler:
     # --- step 6: release ----------------------------------------------------------------------------------------
 
     def _release(self, request: Request, finished: bool = True) -> None:
-        if request.stage is FINISHED:
-            request.move(SETTLE)
+        if request.stage is Stage.FINISHED:
+            request.move(Move.SETTLE)
         if request.inflight is not None:
             request.leave_inflight()
-        if finished and request.delivery.settled is ACK:
+        if finished and request.delivery.settled is Settlement.ACK:
             self._ledger.finish(request, self._clock.monotonic())
         else:
             self._ledger.remove(request)
@@ -555,11 +551,11 @@ class Settler:
             outgoing = outgoing.later(waited)
         if fate is Fate.UNSENDABLE:
             yield from self._fail(request, EncodeError(UNSENDABLE))
-            request.settle(ACK)
+            request.settle(Settlement.ACK)
             self._release(request)
             return
         if fate is Fate.PUBLISHED:
-            request.settle(ACK)  # in case the message was redelivered meanwhile
+            request.settle(Settlement.ACK)  # in case the message was redelivered meanwhile
             # ``_release`` would count it as finished, but the message will come back, perhaps marked as redelivered.
             self._ledger.remove(request)
             self._remember_move(replacement)
@@ -590,7 +586,7 @@ class Settler:
 
     def _remember_move(self, replacement: Replacement) -> None:
         delivery = replacement.delivery
-        if delivery.settled is not ACK:
+        if delivery.settled is not Settlement.ACK:
             return
         envelope = delivery.envelope
         if replacement.outgoing.delay and DELAYED_HEADER in envelope.headers:

@@ -26,11 +26,6 @@ from greenworker.pool.base import Capabilities, Job, Pool, PoolClosedError, Run,
 
 logger = logging.getLogger(__name__)
 
-# Looking up an enum member is slow in Python 3.11, and these are used six times per job.
-WAITING = RunState.WAITING
-RUNNING = RunState.RUNNING
-ENDED = RunState.ENDED
-CANCELLED = RunState.CANCELLED
 
 STOP_TIMEOUT = 5.0  # seconds that `stop` waits for jobs that are still running
 
@@ -50,7 +45,7 @@ class JobRun:
         self.on_end = on_end
         self.job = job
         self.subject = subject
-        self.state = WAITING
+        self.state = RunState.WAITING
         self.handle: SlotHandle | None = None
         self.interruptible = False
         self.interrupted: BaseException | None = None
@@ -58,7 +53,7 @@ class JobRun:
 
     @property
     def ended(self) -> bool:
-        return self.state is ENDED or self.state is CANCELLED
+        return self.state is RunState.ENDED or self.state is RunState.CANCELLED
 
     def throw(self, exc: BaseException, before: Callable[[], None] | None = None) -> bool:
         handle = self.handle
@@ -165,7 +160,7 @@ class SlotPool(Pool):
     def runs(self) -> list[JobRun]:
         """Return the running jobs."""
         runs = [slot.run for slot in self._slots]
-        return [run for run in runs if run is not None and run.state is RUNNING]
+        return [run for run in runs if run is not None and run.state is RunState.RUNNING]
 
     def frame_of(self, run: JobRun) -> FrameType | None:
         handle = run.handle
@@ -175,9 +170,9 @@ class SlotPool(Pool):
 
     def cancel_run(self, run: JobRun) -> bool:
         """See ``Run.cancel``. A run that was already handed to a slot stays there, and is skipped."""
-        if run.state is not WAITING:
+        if run.state is not RunState.WAITING:
             return False
-        run.state = CANCELLED
+        run.state = RunState.CANCELLED
         with contextlib.suppress(ValueError):
             self._queue.remove(run)
         self._notify_if_drained()
@@ -243,9 +238,9 @@ class SlotPool(Pool):
     def _begin(self, run: JobRun, slot: SlotHandle) -> bool:
         """Mark the run as started. Return False if it was cancelled after the handover, or is about to be."""
         will_be_cancelled = self._draining and run.subject is not None
-        if run.state is not WAITING or will_be_cancelled:
+        if run.state is not RunState.WAITING or will_be_cancelled:
             return False
-        run.state = RUNNING
+        run.state = RunState.RUNNING
         run.handle = slot
         return True
 
@@ -263,8 +258,8 @@ class SlotPool(Pool):
 
     def _finish(self, slot: SlotHandle, run: JobRun) -> bool:
         """Finish the job, then take the next one or park. Return False if the slot must exit instead."""
-        if run.state is RUNNING:
-            run.state = ENDED
+        if run.state is RunState.RUNNING:
+            run.state = RunState.ENDED
         slot.run = None
         clean = slot.clean()  # always called: it also cancels timeouts that the job left running
         abandoned = slot in self._abandoned

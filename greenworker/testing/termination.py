@@ -13,7 +13,7 @@ from typing import Any
 
 from greenworker.errors import TerminateTask
 from greenworker.execution.outcome import Outcome
-from greenworker.execution.request import RUNNING, Request
+from greenworker.execution.request import Request, Stage
 from greenworker.execution.running import RunningTasks
 
 CLEANUP_TIMEOUT = 1.0  # seconds for a terminated task to exit
@@ -31,7 +31,7 @@ class TerminableTasks(RunningTasks):
         return len(running)
 
     def _abandon_blocked(self, request: Request, outcome: Outcome) -> None:
-        if request.stage is RUNNING and request.run is not None:
+        if request.stage is Stage.RUNNING and request.run is not None:
             self._pool.abandon(request.run)
             self._settle(request, outcome)
 

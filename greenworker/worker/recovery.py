@@ -8,7 +8,7 @@ import zlib
 from typing import TYPE_CHECKING, Any
 
 from greenworker.app.context import CURRENT
-from greenworker.broker.delivery import ACK, Delivery, Settlement
+from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Replacer
 from greenworker.broker.source import Source
@@ -27,7 +27,7 @@ from greenworker.execution.inflight import (
     InflightFile,
 )
 from greenworker.execution.outcome import Failed, Ignored
-from greenworker.execution.request import SUBMIT, Request
+from greenworker.execution.request import Move, Request
 from greenworker.execution.settlement import RESULT_LOST, Settler, log_unsent_links
 from greenworker.pool.base import Run
 from greenworker.protocol.message import Limits, as_sent, decode_task
@@ -144,7 +144,7 @@ class Recovery:
         if self._has_result(request):
             logger.warning("Task %s has a stored result after all, which is kept. Check that its links ran", request)
             request.stopping = Ignored()
-        request.move(SUBMIT)
+        request.move(Move.SUBMIT)
         self._executor.perform(run)
 
     def _report_lost_result(self, run: Run) -> None:
@@ -155,7 +155,7 @@ class Recovery:
             logger.error("Task %s succeeded, but its process exited before the result was stored", request)
             self._settler.store_lost_result(request, RESULT_LOST)
         request.stopping = Ignored()
-        request.move(SUBMIT)
+        request.move(Move.SUBMIT)
         self._executor.perform(run)
 
     def _has_result(self, request: Request) -> bool:
@@ -170,4 +170,4 @@ def _delivery(source: Source, queue: str, exchange: str, routing_key: str, messa
     """Rebuild the acked delivery from an entry written by ``EarlyAcks``."""
     is_raw = isinstance(message, tuple)
     envelope = source.decode(*message) if is_raw else envelope_of(decode_message(message[0]), message[1])
-    return Delivery("", queue, envelope, exchange, routing_key, False, DeadChannel(), ACK)
+    return Delivery("", queue, envelope, exchange, routing_key, False, DeadChannel(), Settlement.ACK)

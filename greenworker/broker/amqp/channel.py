@@ -30,7 +30,7 @@ from amqp.spec import Basic, Channel
 
 from greenworker.broker.amqp.codec import PropertyDecoder
 from greenworker.broker.amqp.connection import AmqpConnection
-from greenworker.broker.delivery import ACK, Delivery, Envelope, QueueSpec, Settlement
+from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
 from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
@@ -119,7 +119,7 @@ class Settlements:
                 self.bytes -= unsettled.pop(tag)
             except KeyError:
                 continue  # two native threads raced to settle it; the first one wins
-            if settlement is ACK:
+            if settlement is Settlement.ACK:
                 acked.append(tag)
             elif settlement is Settlement.DISCARD:
                 discarded.append(tag)

@@ -46,7 +46,8 @@ from greenworker.integrations.django import database_pool
 from greenworker.integrations.django.connections import share_connections
 from greenworker.integrations.django.release import close_django_connections
 from greenworker.integrations.django.touches import MIN_STREAK, session_touchers
-from greenworker.pool.slots import ENDED, JobRun
+from greenworker.pool.base import RunState
+from greenworker.pool.slots import JobRun
 from tests.support.polling import wait_until
 
 PERMITS = 2
@@ -565,7 +566,7 @@ def running_task() -> Iterator[None]:
         yield
     finally:
         CURRENT.reset(token)
-        run.state = ENDED
+        run.state = RunState.ENDED
 
 
 @mock.patch.multiple(database_pool, RESERVE=3, THREAD_TIMEOUT=REFUSED)
