@@ -31,7 +31,7 @@ import logging
 import threading
 import weakref
 from collections.abc import Callable, Hashable
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 from greenworker.base.introspection import signature_of
 
@@ -62,8 +62,7 @@ __all__ = [
 
 logger = logging.getLogger(__name__)
 
-Receiver = Callable[..., Any]
-Connected = TypeVar("Connected", bound=Receiver)
+type Receiver = Callable[..., Any]
 _Key = tuple[Hashable, Hashable]
 
 
@@ -87,12 +86,12 @@ class Signal:
         return f"<Signal {self.name}({', '.join(self.arguments)})>"
 
     @overload
-    def connect(
+    def connect[Connected: Receiver](
         self, receiver: Connected, sender: Any = None, weak: bool = True, dispatch_uid: Hashable = None
     ) -> Connected: ...
 
     @overload
-    def connect(
+    def connect[Connected: Receiver](
         self, receiver: None = None, sender: Any = None, weak: bool = True, dispatch_uid: Hashable = None
     ) -> Callable[[Connected], Connected]: ...
 

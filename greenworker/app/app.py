@@ -44,7 +44,7 @@ from greenworker.service.template_link import ParentDuties, TemplateLink
 from greenworker.settings.model import Settings
 from greenworker.settings.named import PeriodicSettings
 
-Packages = Iterable[str] | Callable[[], Iterable[str]]
+type Packages = Iterable[str] | Callable[[], Iterable[str]]
 
 DJANGO_SETTINGS = "DJANGO_SETTINGS_MODULE"
 

@@ -29,7 +29,7 @@ from greenworker.app.send.messages import MessageTemplates, id_of, new_message, 
 from greenworker.app.send.overrides import RECORDER, SendCall, apply_overrides, is_overridden, original
 from greenworker.app.send.routes import DESTINATION_KEYS, Router, queue_spec, route
 from greenworker.app.send.stale_locks import StaleLocks
-from greenworker.app.send.threads import Returned, call_in_thread, new_threads
+from greenworker.app.send.threads import call_in_thread, new_threads
 from greenworker.app.send.unique import add_lock, may_lock, publish_locked, with_own_lock
 from greenworker.app.services import (
     EagerResults,
@@ -253,7 +253,7 @@ class Client(ABC):
         """What follows the states of tasks for this process."""
         return self._resources.access(self._resources.watcher.get)
 
-    async def send_in_thread(self, send: Callable[[], Returned], *, is_slow: bool = False) -> Returned:
+    async def send_in_thread[Returned](self, send: Callable[[], Returned], *, is_slow: bool = False) -> Returned:
         """Return the result of the blocking call ``send``, without blocking the event loop.
 
         A call that ``is_slow`` gets a thread of its own. So does an eager task, which may await further ones.

@@ -1,7 +1,7 @@
 """The type variables of tasks, signatures and results.
 
-The defaults apply to ``Task`` and ``AsyncResult`` without type arguments. Python supports them at run time only from
-3.13.
+The defaults apply to ``Task`` and ``AsyncResult`` without type arguments. Python supports them only from 3.13, both at
+run time and in the syntax for type parameters, so these classes still derive from ``Generic``.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pkgutil
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from greenworker.app.options import HasSettings
 from greenworker.app.send.routes import find_pattern
@@ -50,9 +50,6 @@ class LimitedTask(Protocol):
     @property
     def app(self) -> HasSettings:
         """The task's App."""
-
-
-Limited = TypeVar("Limited", bound=LimitedTask)
 
 
 @record

@@ -27,7 +27,7 @@ SHOWN_CAUSES = 3
 SHOWN_FRAMES = 3  # frames of an import traceback to show: the failing line and its callers
 
 
-Adopt = Callable[[Any, str], App]
+type Adopt = Callable[[Any, str], App]
 
 
 def load_app(name: str, adopt: Adopt | None = None) -> App:

@@ -10,14 +10,12 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import datetime
-from typing import Any, Generic, Protocol, TypedDict, TypeVar
+from typing import Any, Protocol, TypedDict
 
 from greenworker.base.records import record
 from greenworker.base.spelling import close_matches
 from greenworker.protocol.fields import MAX_SECONDS
 from greenworker.settings.model import Settings
-
-Value = TypeVar("Value")
 
 RETRY_TIMES = ("default_retry_delay", "retry_backoff", "retry_backoff_max")
 MAX_PRIORITY = 255  # AMQP has one byte for it
@@ -166,7 +164,7 @@ class HasOptions(Protocol):
         """The task's App."""
 
 
-class FromSettings(Generic[Value]):
+class FromSettings[Value]:
     """Descriptor for a task option whose default is in ``[task]``. Assigning a value overrides the default."""
 
     def __set_name__(self, owner: type[Any], name: str) -> None:

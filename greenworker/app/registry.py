@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from greenworker.base.spelling import close_matches
 from greenworker.errors import AppError, NotRegistered
@@ -18,10 +18,7 @@ class Named(Protocol):
     locations: list[str]  # where its function is defined
 
 
-Task = TypeVar("Task", bound=Named)
-
-
-class Registry(Generic[Task]):
+class Registry[Task: Named]:
     """Maps names to tasks, in registration order. ``registry[name]`` raises NotRegistered for an unknown name."""
 
     def __init__(self) -> None:

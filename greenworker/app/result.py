@@ -9,7 +9,7 @@ from contextlib import aclosing, closing
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, Literal, Protocol, Self, TypeAlias, overload
+from typing import Any, Generic, Literal, Protocol, Self, overload
 
 from greenworker.app.generics import Returned_co
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT, TERMINATE_SIGNAL
@@ -25,7 +25,7 @@ from greenworker.protocol.results import FAILURE, PENDING, READY_STATES, REVOKED
 
 PROPAGATE_STATES = frozenset({FAILURE, REVOKED})
 
-OnMessage = Callable[[dict[str, Any]], object]
+type OnMessage = Callable[[dict[str, Any]], object]
 
 
 @record
@@ -49,7 +49,7 @@ class HasResults(Protocol):
         """The remote-control client, used to revoke."""
 
 
-class AsyncResult(Generic[Returned_co]):
+class AsyncResult(Generic[Returned_co]):  # noqa: UP046 - see app/generics
     """The state and result of one task. A task unknown to the store is PENDING.
 
     Everything that reads the store raises ResultsError or StateFolderError if it cannot be read, and ResultsError if
@@ -458,7 +458,7 @@ class GroupResult:
         return found[0] if found and isinstance(found[0], GroupResult) else None
 
 
-Result: TypeAlias = AsyncResult[Any] | GroupResult
+type Result = AsyncResult[Any] | GroupResult
 
 
 def _as_message(meta: ResultMeta) -> dict[str, Any]:

@@ -25,8 +25,8 @@ MAX_EXPONENT = 64  # 2 ** 64 seconds exceeds any maximum; a larger exponent coul
 
 INHERITED_OPTIONS = ("time_limit", "soft_time_limit", "ignore_result")
 
-ExceptionClasses = tuple[type[BaseException], ...]
-Uniform = Callable[[float, float], float]  # random.uniform, or a test's replacement
+type ExceptionClasses = tuple[type[BaseException], ...]
+type Uniform = Callable[[float, float], float]  # random.uniform, or a test's replacement
 
 
 class RetriedTask(Protocol):

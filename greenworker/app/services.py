@@ -13,7 +13,7 @@ import zlib
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from greenworker.app.options import TaskDefaults
 from greenworker.app.send import outages
@@ -39,11 +39,8 @@ from greenworker.settings.secrets import mask_url
 from greenworker.settings.state import NO_DIRECTORY, STARTS_FILE, state_directory, with_urls
 from greenworker.settings.urls import BROKER_URLS, NO_RESULTS, RESULTS_URL, database_path, is_rpc
 
-Instance = TypeVar("Instance")
-Value = TypeVar("Value")
 
-
-class Lazy(Generic[Instance]):
+class Lazy[Instance]:
     """An object that is created once, on the first ``get`` from any thread or greenlet.
 
     A forked child creates its own: the parent's object uses the parent's sockets, and its locks may be held forever.
@@ -98,7 +95,7 @@ class Lazy(Generic[Instance]):
 class ThreadAccess(Protocol):
     """Returns the result of ``get`` in a form that the calling thread can use."""
 
-    def __call__(self, get: Callable[[], Value], /) -> Value: ...
+    def __call__[Value](self, get: Callable[[], Value], /) -> Value: ...
 
 
 class EagerResults(Protocol):
@@ -205,7 +202,7 @@ def with_code_values(settings: Settings, broker: str | None, results: str | None
     return with_urls(given, os.environ)
 
 
-def _parsed(kind: ValueKind[Value], text: str, argument: str) -> Value:
+def _parsed[Value](kind: ValueKind[Value], text: str, argument: str) -> Value:
     try:
         return kind.parse(text)
     except ValueError as exc:

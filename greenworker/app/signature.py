@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Generic, Protocol, Self, TypeVar, cast
+from typing import Any, Generic, Protocol, Self, cast
 
 from greenworker.app import workflow
 from greenworker.app.client import Client
@@ -23,8 +23,6 @@ from greenworker.app.workflow import CHAIN, CHORD, GROUP
 from greenworker.errors import AppError
 from greenworker.protocol.locks import TYPES_HEADER
 
-Value = TypeVar("Value")
-
 FIXED_OPTIONS = frozenset({"group_id", "stamped_headers"})  # a call cannot override these
 
 
@@ -34,7 +32,7 @@ class Callee(Protocol):
     name: str
 
 
-class KeyAttribute(Generic[Value]):
+class KeyAttribute[Value]:
     """Descriptor that exposes a signature's key as an attribute."""
 
     def __set_name__(self, owner: type[Any], name: str) -> None:
@@ -48,7 +46,7 @@ class KeyAttribute(Generic[Value]):
         signature[self._name] = value
 
 
-class Signature(dict[str, Any], Generic[Returned_co]):
+class Signature(dict[str, Any], Generic[Returned_co]):  # noqa: UP046 - see app/generics
     """A task name, with the arguments and options to send it with.
 
     Arguments passed when sending are prepended to its own; an ``immutable`` signature ignores them. The keys are

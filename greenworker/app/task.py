@@ -54,7 +54,7 @@ from greenworker.settings.named import GREEN, ISOLATIONS
 EMPTY_CELL = types.CellType()  # the closure cell of a variable that is not assigned yet
 
 
-class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):
+class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):  # noqa: UP046 - see app/generics
     """A registered task. Calling it calls the function; ``delay`` and ``apply_async`` send it to a worker.
 
     Options are assignable attributes, and default to the ``[task]`` settings where those exist. ``given`` holds the

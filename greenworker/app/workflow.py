@@ -17,7 +17,7 @@ from typing import Any
 
 from greenworker.app.send.messages import MalformedSignatureError, as_list, checked_signature, new_id, plain_links
 
-Node = dict[str, Any]  # a signature as a plain dict
+type Node = dict[str, Any]  # a signature as a plain dict
 
 CHAIN, GROUP, CHORD = "chain", "group", "chord"
 ACCUMULATE = "celery.accumulate"  # the built-in task that returns its argument

@@ -112,9 +112,11 @@ class ResultAwaited(NamedTuple):
     """The run has begun to wait for the result of another task."""
 
 
-CallObservation = Connecting | CallStarted | CallEnded | BodyEnded
-Observation = CallObservation | MailTime | SshLogin | LockTime | Swallowed | Caught | ReceiverFailed | ResultAwaited
-Report = Callable[[Observation], None]
+type CallObservation = Connecting | CallStarted | CallEnded | BodyEnded
+type Observation = (
+    CallObservation | MailTime | SshLogin | LockTime | Swallowed | Caught | ReceiverFailed | ResultAwaited
+)
+type Report = Callable[[Observation], None]
 
 
 def current_report() -> Report | None:

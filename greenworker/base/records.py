@@ -11,13 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields
-from typing import Any, TypeVar, dataclass_transform
-
-T = TypeVar("T")
+from typing import Any, dataclass_transform
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
-def record(cls: type[T]) -> type[T]:
+def record[T](cls: type[T]) -> type[T]:
     """Use like ``@dataclass(frozen=True, slots=True)``. Methods that the class defines itself are preserved."""
     record_class = dataclass(slots=True, eq=False, repr=False)(cls)
     for name, method in _methods(record_class).items():

@@ -23,14 +23,11 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
 
 from greenworker.base.clock import backoff
 
 logger = logging.getLogger(__name__)
 
-Job = TypeVar("Job")
-Returned = TypeVar("Returned")
 
 RESTART_DELAY = 1.0  # seconds before a failed loop is restarted
 # The longest wait for jobs, in seconds. A new job normally interrupts the wait, but not always when a native thread
@@ -154,7 +151,7 @@ class LoopThread:
                     self._thread = None
 
 
-class QueueThread(LoopThread, Generic[Job]):
+class QueueThread[Job](LoopThread):
     """Processes jobs in order, in batches. Any greenlet or thread may add jobs, even before ``start``.
 
     ``stop`` lets the queued jobs run, but does not retry those that fail. Unprocessed jobs stay in the queue.

@@ -2,7 +2,7 @@
 
 from greenworker.bootsteps.blueprint import TRANSITIONS, Blueprint, Event, IllegalMoveError, State
 from greenworker.bootsteps.order import Placement, placed
-from greenworker.bootsteps.steps import ConsumerStep, Parent, StartStopStep, Step
+from greenworker.bootsteps.steps import ConsumerStep, StartStopStep, Step
 
 __all__ = [
     "TRANSITIONS",
@@ -10,7 +10,6 @@ __all__ = [
     "ConsumerStep",
     "Event",
     "IllegalMoveError",
-    "Parent",
     "Placement",
     "StartStopStep",
     "State",

@@ -21,7 +21,7 @@ import sys
 import time
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from kombu.utils import json
 
@@ -31,9 +31,6 @@ from greenworker.bootsteps.steps import Step
 from greenworker.errors import EXIT_CONFIG, EXIT_SOFTWARE, BrokerError, GreenworkerError
 
 logger = logging.getLogger(__name__)
-
-Parent = TypeVar("Parent")
-Result = TypeVar("Result")
 
 
 class State(enum.Enum):
@@ -122,7 +119,7 @@ class StepError(GreenworkerError):
         return is_network_error or isinstance(self.cause, BrokerError) or bool(names & CONNECTION_ERRORS)
 
 
-class Blueprint(Generic[Parent]):
+class Blueprint[Parent]:
     """An ordered list of steps and their shared lifecycle state.
 
     Only start, close and stop write ``state``; any code may read it. ``restart_count`` is the number of starts after
@@ -260,7 +257,9 @@ class Blueprint(Generic[Parent]):
     def _level(self, step: Step[Parent]) -> int:
         return logging.INFO if type(step) in self._users else logging.DEBUG
 
-    def _call_step(self, action: str, step_class: type[Step[Any]], call: Callable[..., Result], *args: Any) -> Result:
+    def _call_step[Result](
+        self, action: str, step_class: type[Step[Any]], call: Callable[..., Result], *args: Any
+    ) -> Result:
         """Run ``call``. If the step is user-defined, wrap any exception in a StepError that names it."""
         try:
             return call(*args)

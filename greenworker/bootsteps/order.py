@@ -12,14 +12,13 @@ import inspect
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 from greenworker.base.records import record
 from greenworker.bootsteps.steps import ConsumerStep, Step
 from greenworker.errors import SettingsError
 
-StepClass = type[Step[Any]]
-Base = TypeVar("Base")
+type StepClass = type[Step[Any]]
 _Position = tuple[float, ...]  # sort key among steps whose dependencies have all started
 
 _BEFORE = -0.5  # between a step and its predecessor
@@ -101,7 +100,7 @@ def _is_user_class(required: Any) -> bool:
     return ":" in required and not required.startswith("celery.")
 
 
-def load_class(setting: str, name: str, base: type[Base]) -> type[Base]:
+def load_class[Base](setting: str, name: str, base: type[Base]) -> type[Base]:
     """Import the class ``name``, a subclass of ``base``. Raise a SettingsError that names ``setting`` on failure."""
     module, _, attribute = name.partition(":")
     try:

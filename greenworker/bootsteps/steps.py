@@ -6,12 +6,10 @@ The names and signatures are Celery's, so porting a step from Celery only takes 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any, ClassVar, Generic, TypeVar
-
-Parent = TypeVar("Parent")
+from typing import Any, ClassVar
 
 
-class Step(Generic[Parent]):
+class Step[Parent]:
     """One component of a worker or consumer, which is its ``parent``.
 
     Unlike in Celery, a plain Step can also start and stop. A step keeps its own state, and finds what earlier steps
@@ -69,7 +67,7 @@ class Step(Generic[Parent]):
         return {}
 
 
-class StartStopStep(Step[Parent]):
+class StartStopStep[Parent](Step[Parent]):
     """A step that owns a service: an object with ``start`` and ``stop``, and optionally ``close`` and ``terminate``.
 
     A subclass either returns the service from ``create`` or ``make``, or overrides ``start`` and ``stop`` and has no
@@ -122,7 +120,7 @@ class StartStopStep(Step[Parent]):
             self.stop(parent)
 
 
-class ConsumerStep(StartStopStep[Parent]):
+class ConsumerStep[Parent](StartStopStep[Parent]):
     """A step of the consumer blueprint, which is restarted on every reconnect.
 
     ``stop`` must work with both a dead connection (reconnect) and a live one (shutdown).

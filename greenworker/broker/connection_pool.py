@@ -13,7 +13,7 @@ import queue
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.waiting import SharedTimer, Waiter
@@ -37,10 +37,7 @@ class PooledConnection(Protocol):
         """Return whether other code in this process has closed the socket (see HeartbeatWriter.is_lost)."""
 
 
-ConnectionT = TypeVar("ConnectionT", bound=PooledConnection)
-
-
-class ConnectionPool(Generic[ConnectionT]):
+class ConnectionPool[ConnectionT: PooledConnection]:
     """A bounded pool of connections. Any greenlet or thread may acquire one for its exclusive use."""
 
     def __init__(

@@ -38,7 +38,7 @@ STOP_TIMEOUT = 0.5  # seconds to publish the last events, including worker-offli
 
 _KIND = re.compile(r"[\w.-]+", re.ASCII)
 
-MakeLock = Callable[[], AbstractContextManager[Any]]
+type MakeLock = Callable[[], AbstractContextManager[Any]]
 
 
 class EventBuffer:

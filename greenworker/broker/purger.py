@@ -10,7 +10,7 @@ from greenworker.broker.connection import channel_errors, queue_depth
 from greenworker.broker.delivery import Envelope, QueueSpec
 from greenworker.errors import BrokerError, UsageError
 
-Matches = Callable[[Envelope], bool]  # selects messages to delete. If it raises, the others are unharmed
+type Matches = Callable[[Envelope], bool]  # selects messages to delete. If it raises, the others are unharmed
 
 
 class QueueUnavailableError(BrokerError):

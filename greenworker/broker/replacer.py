@@ -75,7 +75,7 @@ class ReplacerEntry:
     done: Callable[[Fate], None]
 
 
-Route = tuple[str, str]  # exchange, routing key
+type Route = tuple[str, str]  # exchange, routing key
 
 
 @dataclass(slots=True, eq=False)

@@ -56,7 +56,7 @@ READY_TIMEOUT = 10.0
 RECONNECT_DELAY, RECONNECT_DELAY_MAX = 0.1, 5.0
 JOIN_TIMEOUT = 3.0
 
-OnReply = Callable[[str, bytes | str, str, str], None]  # task id, document, content type, content encoding
+type OnReply = Callable[[str, bytes | str, str, str], None]  # task id, document, content type, content encoding
 
 
 class RpcResults(BufferedResults):

@@ -10,12 +10,9 @@ import sys
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-class Outbox(deque[T]):
+class Outbox[T](deque[T]):
     """Unsent settlements, oldest first. Any greenlet or thread may ``append`` one; only the loop removes them."""
 
     def take(self, limit: int = sys.maxsize) -> list[T]:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-Callback = Callable[[Any], object]
+type Callback = Callable[[Any], object]
 
 
 class StrategyPool(Facade):

@@ -6,7 +6,6 @@ import argparse
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 from greenworker.app.app import App
 from greenworker.app.remote.broadcast import NO_BROADCASTS
@@ -21,8 +20,6 @@ from greenworker.errors import ResultsError
 from greenworker.settings.command_line import add_arguments
 from greenworker.settings.secrets import mask
 from greenworker.settings.urls import NO_RESULTS, is_rpc
-
-Value = TypeVar("Value")
 
 BACKEND_TIMEOUT = 2.0  # seconds
 
@@ -73,7 +70,7 @@ def has_backend(app: App) -> bool:
     return url not in {None, NO_RESULTS} and not is_rpc(url)
 
 
-def call_backend(call: Callable[[], Value], timeout: float) -> Value:
+def call_backend[Value](call: Callable[[], Value], timeout: float) -> Value:
     """Return the result of ``call``, or raise ResultsError, after ``timeout`` or BACKEND_TIMEOUT seconds at most.
 
     It runs in a thread, because Celery's backends may retry for minutes.

@@ -172,7 +172,7 @@ def _widest_word(line: Text) -> int:
     return max((Text(word).width for word in line.plain.split()), default=0)
 
 
-Renderable = str | Text | Group | Table
+type Renderable = str | Text | Group | Table
 
 
 class Console:

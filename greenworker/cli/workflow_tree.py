@@ -21,7 +21,7 @@ MAX_READ = 1_000  # tasks whose state is read, each in its own round trip
 MAX_DEPTH = 100  # generations of children
 MAX_DRAWN = 10  # members of one group; those that have not succeeded come first
 
-Tree = dict[str, Any]  # a task has "name", "id" and "state"; anything may have "parts"
+type Tree = dict[str, Any]  # a task has "name", "id" and "state"; anything may have "parts"
 
 
 class WorkflowReader:

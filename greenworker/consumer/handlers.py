@@ -33,7 +33,7 @@ from greenworker.protocol.message import Envelope, TaskMessage, embed
 if TYPE_CHECKING:
     from greenworker.consumer.consumer import Consumer
 
-Handler = Callable[..., None]
+type Handler = Callable[..., None]
 
 
 class ReceivedMessage:

@@ -5,12 +5,10 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Any, Literal, TypedDict, TypeVar, Unpack
+from typing import Any, Literal, TypedDict, Unpack
 
 from greenworker.app.options import check_names
 from greenworker.schedules import Schedule
-
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 OPTIONS_ATTRIBUTE = "greenworker_options"  # of the function; functools.wraps copies it
 
@@ -31,7 +29,7 @@ class DjangoTaskOptions(TypedDict, total=False):
     schedule: Schedule | str | float | timedelta
 
 
-def task_options(**options: Unpack[DjangoTaskOptions]) -> Callable[[Function], Function]:
+def task_options[Function: Callable[..., Any]](**options: Unpack[DjangoTaskOptions]) -> Callable[[Function], Function]:
     """Decorator, below Django's ``@task``: state the task's retries, time limits, isolation and schedule.
 
     The INI file overrides them, and other backends ignore them. Raises TypeError for an unknown option.

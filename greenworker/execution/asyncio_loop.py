@@ -41,7 +41,7 @@ PING_INTERVAL = 1.0  # seconds between pings of the loop
 EXIT_EXCEPTIONS = (SystemExit, KeyboardInterrupt)  # asyncio stops its loop when a task raises one of these
 
 # Wraps a body in a coroutine that awaits it, calls the given function, and may then take more time to clean up.
-Around = Callable[[Coroutine[Any, Any, Any], Callable[[], object]], Coroutine[Any, Any, Any]]
+type Around = Callable[[Coroutine[Any, Any, Any], Callable[[], object]], Coroutine[Any, Any, Any]]
 
 
 class LoopDiedError(RuntimeError):

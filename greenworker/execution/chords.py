@@ -24,7 +24,7 @@ from contextvars import Context
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from greenworker.app.app import App
 from greenworker.app.send import outages
@@ -41,7 +41,6 @@ from greenworker.protocol.serialization import decode
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 STORE_TIMEOUT = 300.0  # seconds to wait out an outage of the result store
 MAX_SIZE_DELAY = 3600.0  # seconds; Celery's client sets a chord's size only with its last part, which may be slow
@@ -221,7 +220,7 @@ class Chords:
 
     # --- what a subclass supplies ---------------------------------------------------------------------------------
 
-    def _retry(self, call: Callable[[], T]) -> T:
+    def _retry[T](self, call: Callable[[], T]) -> T:
         return outages.retry(call, lambda exc: isinstance(exc, ResultsError | StateFolderError), STORE_TIMEOUT)
 
     def _mark_ended(self, group: str, *, has_failed: bool) -> None:

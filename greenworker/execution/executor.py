@@ -59,7 +59,8 @@ logger = logging.getLogger(__name__)
 # Seconds before a message that could not be settled is requeued. Without a delay, it would keep the worker busy.
 REQUEUE_DELAY = 5.0
 
-StartLimits = Callable[[Request, Any], RunningLimits | None]  # called with a request and its Run, as the body starts
+# Called with a request and its Run, as the body starts
+type StartLimits = Callable[[Request, Any], RunningLimits | None]
 
 RETURNED_NONE = Succeeded(None)  # most tasks return None, so this outcome is shared
 

@@ -39,8 +39,8 @@ STUCK_INTERVAL = 3_600.0  # seconds per sleep of a permanently suspended body
 MIN_RECHECK_DELAY = 0.05  # seconds between looks at a limit that was about to expire when it was paused
 NEVER = math.inf
 
-OnOverdue = Callable[[Request, Run, TimedOut], None]
-OnStuck = Callable[[Request], None]
+type OnOverdue = Callable[[Request, Run, TimedOut], None]
+type OnStuck = Callable[[Request], None]
 
 
 def interrupt(request: Request, run: Run, outcome: Outcome) -> bool:

@@ -78,7 +78,7 @@ MOVES: Mapping[Stage, Mapping[Move, Stage]] = {
 # The methods of Request that a subclass may override, as it may in Celery.
 HOOKS = ("on_accepted", "on_timeout", "on_success", "on_failure", "on_retry")
 
-Identity = str | tuple[str, int, str | None, int]
+type Identity = str | tuple[str, int, str | None, int]
 
 
 def identity_of(message: TaskMessage) -> Identity:

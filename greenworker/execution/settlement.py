@@ -28,7 +28,7 @@ import logging
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from greenworker.app.app import App
 from greenworker.app.retries import retry_message
@@ -74,10 +74,10 @@ from greenworker.protocol.waiting import mark_waiting
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
-Operation = Callable[[Callable[..., None]], None]  # starts background work, and calls its argument when that is done
-Steps = Generator[Operation, Any, T]
+# Starts background work, and calls its argument when that is done
+type Operation = Callable[[Callable[..., None]], None]
+type Steps[T] = Generator[Operation, Any, T]
 
 RESULT_LOST = "The task succeeded, but its worker exited before the result was stored."
 

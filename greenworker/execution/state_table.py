@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-Write = Callable[[str, Mapping[str, Any], Iterable[str]], None]  # table name, entries added, keys removed
+type Write = Callable[[str, Mapping[str, Any], Iterable[str]], None]  # table name, entries added, keys removed
 
 LIMIT = 50_000  # entries per table; Celery keeps the same number of revoked ids
 

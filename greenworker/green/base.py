@@ -17,7 +17,7 @@ import importlib
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 
 class LoopWaiter(Protocol):
@@ -87,14 +87,13 @@ class SlotHandle(Protocol):
         """
 
 
-Owner = TypeVar("Owner")
-SlotBody = Callable[[Owner, SlotHandle], None]
+type SlotBody[Owner] = Callable[[Owner, SlotHandle], None]
 
 
 class SlotRunner(Protocol):
     """Spawns slots."""
 
-    def spawn(self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
+    def spawn[Owner](self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
         """Schedule a new slot that calls ``body(owner, handle)`` and exits when it returns. ``run`` is its first job.
 
         ``body`` should be a plain function: a bound method costs 0.2 KB per greenlet.

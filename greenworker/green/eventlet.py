@@ -29,7 +29,7 @@ from eventlet import patcher
 from greenlet import getcurrent
 
 from greenworker.base.current import context_for_thread
-from greenworker.green.base import Backend, Owner, SlotBody, SlotHandle
+from greenworker.green.base import Backend, SlotBody, SlotHandle
 from greenworker.green.patching import inherit_context_in_threads
 from greenworker.green.shared import (
     KEEPS_LOCALS,
@@ -146,7 +146,7 @@ class EventletSlot(GreenSlot):
 
     __slots__ = ()
 
-    def __init__(self, body: SlotBody[Owner], owner: Owner, run: Any, hub: Any, run_queue: RunQueue) -> None:
+    def __init__[Owner](self, body: SlotBody[Owner], owner: Owner, run: Any, hub: Any, run_queue: RunQueue) -> None:
         self.run = run
         self._hub = hub
         self._run_queue = run_queue
@@ -178,7 +178,7 @@ class EventletRunner:
         else:
             self._run_queue.run_soon(partial(self.call_when_idle, function, time.thread_time()))
 
-    def spawn(self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
+    def spawn[Owner](self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
         return EventletSlot(body, owner, run, self._hub, self._run_queue)
 
 

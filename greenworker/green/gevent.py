@@ -26,7 +26,7 @@ from gevent.hub import set_hub
 from greenlet import getcurrent, greenlet
 
 from greenworker.base.current import context_for_thread
-from greenworker.green.base import Backend, Owner, SlotBody, SlotHandle
+from greenworker.green.base import Backend, SlotBody, SlotHandle
 from greenworker.green.patching import inherit_context_in_threads
 from greenworker.green.shared import (
     KEEPS_LOCALS,
@@ -135,7 +135,7 @@ class GeventSlot(GreenSlot):
 
     __slots__ = ()
 
-    def __init__(self, body: SlotBody[Owner], owner: Owner, run: Any, hub: Any, run_queue: RunQueue) -> None:
+    def __init__[Owner](self, body: SlotBody[Owner], owner: Owner, run: Any, hub: Any, run_queue: RunQueue) -> None:
         self.run = run
         self._hub = hub
         self._greenlet = greenlet(body, hub)
@@ -171,7 +171,7 @@ class GeventRunner:
         self._idle.stop()
         self._run_queue.run_soon(function)  # not here, where it could not start the watcher again
 
-    def spawn(self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
+    def spawn[Owner](self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
         return GeventSlot(body, owner, run, self._hub, self._run_queue)
 
     def _run_after_poll(self, function: Callable[[], None]) -> None:

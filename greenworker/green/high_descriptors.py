@@ -15,7 +15,7 @@ from typing import Any
 
 from greenworker.base.catalog import guard
 
-Original = Callable[[str, str], Any]  # returns the unpatched attribute of a module
+type Original = Callable[[str, str], Any]  # returns the unpatched attribute of a module
 
 
 class ImmediateSelect:

@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Any
 
 from greenworker.base.current import context_for_thread
-from greenworker.green.base import Backend, Owner, SlotBody, SlotHandle
+from greenworker.green.base import Backend, SlotBody, SlotHandle
 from greenworker.green.patching import inherit_context_in_threads
 
 
@@ -67,7 +67,7 @@ class NativeSlot:
 
     __slots__ = ("_parked", "_thread", "run")
 
-    def __init__(self, body: SlotBody[Owner], owner: Owner, run: Any) -> None:
+    def __init__[Owner](self, body: SlotBody[Owner], owner: Owner, run: Any) -> None:
         self.run = run
         self._parked = threading.Lock()
         self._parked.acquire()
@@ -105,7 +105,7 @@ class NativeSlot:
 class NativeRunner:
     """The SlotRunner for native threads."""
 
-    def spawn(self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
+    def spawn[Owner](self, body: SlotBody[Owner], owner: Owner, run: Any) -> SlotHandle:
         return NativeSlot(body, owner, run)
 
     def call_when_idle(self, function: Callable[[], None]) -> None:

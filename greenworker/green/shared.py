@@ -13,7 +13,7 @@ from typing import Any
 
 from greenlet import GreenletExit, getcurrent, greenlet
 
-RunInHub = Callable[[Callable[[], None]], object]
+type RunInHub = Callable[[Callable[[], None]], object]
 
 TIME_SLICE = 0.005  # seconds before the hub gets to poll; the same as the interpreter's thread switch interval
 TIMEOUTS = "greenworker_timeouts"  # the key in a greenlet's ``__dict__``

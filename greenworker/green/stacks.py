@@ -34,7 +34,7 @@ _WRAPPERS = frozenset(
 )
 _STANDARD_LIBRARY = traceback.__file__.rpartition("/")[0] + "/"
 _LOOP_MODULES = ("asyncio.", "selectors", "greenworker.green.", "gevent.", "eventlet.")
-Location = tuple[str, int, str]  # a frame's file, line and function
+type Location = tuple[str, int, str]  # a frame's file, line and function
 IMPORTING = ", importing "  # in a location, before the name of the module
 IMPORT_ADVICE = "import that module at startup, for example with [worker] include"
 STANDARD_ERROR = 2

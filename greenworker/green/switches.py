@@ -12,7 +12,7 @@ from typing import Any
 from greenlet import gettrace, settrace
 
 # Called with the greenlet that was left and the one that was entered, in the context of the latter
-Listener = Callable[[Any, Any], None]
+type Listener = Callable[[Any, Any], None]
 
 
 class Switches:

@@ -42,7 +42,7 @@ KEPT_CLASSES = ("local", "_local", "RLock", "SimpleQueue")
 LOCK_TYPES = ("lock", "RLock", "_RLock", "Lock", "LockType")
 ALIASES = ("LockType", "SocketType", "_set_sentinel", "lock")  # for gevent, the same as Lock and socket
 
-Natives = dict[int, tuple[Any, Any]]  # the id of a green function or class -> it, and its native counterpart
+type Natives = dict[int, tuple[Any, Any]]  # the id of a green function or class -> it, and its native counterpart
 
 
 class Patch(NamedTuple):

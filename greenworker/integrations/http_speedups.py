@@ -17,7 +17,7 @@ from greenworker.integrations.calls.hooks import Method, MethodHook, install_hoo
 if TYPE_CHECKING:
     from greenworker.integrations.drivers.threads import DriverThreads
 
-Proxies = Callable[[], dict[str, str]]
+type Proxies = Callable[[], dict[str, str]]
 
 
 def cache_proxies(threads: object) -> None:

@@ -86,7 +86,7 @@ class Run(Protocol):
         """Cancel the run. Return False if it has already started or been cancelled."""
 
 
-Job = Callable[[Run], None]
+type Job = Callable[[Run], None]
 
 
 class Pool(Protocol):

@@ -17,6 +17,7 @@ from typing import Any
 
 from greenworker.base.stopwatch import OTHER_HOSTS
 
+# Not ``type`` statements, which ``control/diagnosis/wire`` would have to unwrap to read a record.
 Costs = Mapping[str, float]
 CostsByName = Mapping[str, Costs]
 

@@ -29,7 +29,7 @@ NODE_EVENT_PREFIX = "worker-"
 MAX_INTERVAL = 86_400.0  # seconds between two heartbeats
 MAX_NAME_BYTES = 255
 
-Event = dict[str, Any]
+type Event = dict[str, Any]
 EncodedEvent = str  # the unfinished JSON of an outgoing event, starting with its type
 
 _OPENING = '{"type":"'

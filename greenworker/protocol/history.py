@@ -33,7 +33,7 @@ SHORT_PERIOD = int(MINUTE)
 LONG_PERIOD = int(15 * MINUTE)
 SPANS = {SHORT_PERIOD: 2 * HOUR, LONG_PERIOD: DAY}
 
-Entry = Mapping[str, Any]
+type Entry = Mapping[str, Any]
 
 
 class PeriodCosts(NamedTuple):

@@ -33,9 +33,9 @@ NO_BROADCASTS = (
     "this broker cannot broadcast, which remote control and events need. To watch a worker, set its [http] listen"
 )
 
-Reply = dict[str, Any]  # node name -> its reply
-Replies = list[Reply] | None
-Nodes = str | Sequence[str] | None
+type Reply = dict[str, Any]  # node name -> its reply
+type Replies = list[Reply] | None
+type Nodes = str | Sequence[str] | None
 
 
 class BroadcastOptions(TypedDict, total=False):

@@ -13,7 +13,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin
 
 from greenworker.base import patterns
 from greenworker.base.introspection import signature_of
@@ -22,9 +22,8 @@ from greenworker.errors import AppError, GreenworkerError
 from greenworker.protocol.display import bounded_repr
 from greenworker.settings.kinds import MAX_SLOTS, Boolean, Duration, Integer, Text, ValueKind
 
-Group = Literal["inspect", "control"]
-Function = Callable[..., Any]
-Decorated = TypeVar("Decorated", bound=Function)
+type Group = Literal["inspect", "control"]
+type Function = Callable[..., Any]
 
 DEFAULT_TIMEOUT = 1.0  # seconds that a client waits for replies
 TERMINATE_SIGNAL = "SIGTERM"  # what Celery's clients send
@@ -188,15 +187,15 @@ class NodeCommands:
         self._reserved = reserved
         self._commands: dict[str, NodeCommand] = {}
 
-    def inspect(self, function: Decorated) -> Decorated:
+    def inspect[Decorated: Function](self, function: Decorated) -> Decorated:
         """Decorator: register a read-only command, named after the function."""
         return self.command("inspect")(function)
 
-    def control(self, function: Decorated) -> Decorated:
+    def control[Decorated: Function](self, function: Decorated) -> Decorated:
         """Decorator: register a command that changes state, named after the function."""
         return self.command("control")(function)
 
-    def command(self, group: Group, **traits: Any) -> Callable[[Decorated], Decorated]:
+    def command[Decorated: Function](self, group: Group, **traits: Any) -> Callable[[Decorated], Decorated]:
         """Decorator factory, for a command that sets ``timeout``, ``internal`` or ``answered`` (see NodeCommand)."""
 
         def add(function: Decorated) -> Decorated:

@@ -17,7 +17,7 @@ SUFFIX = ".dead"
 CHUNK = 100  # dead letters moved together
 
 # Processes dead letters of one queue, and returns how many of them were still there.
-Action = Callable[["DeadQueue", "Sequence[FoundDeadLetter]"], int]
+type Action = Callable[["DeadQueue", "Sequence[FoundDeadLetter]"], int]
 
 
 @record

@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from greenworker.app.remote.deploys import Deploys, compare
 from greenworker.base.threads import Pacer
@@ -28,8 +28,6 @@ logger = logging.getLogger(__name__)
 CLOCK_SLACK = 10.0  # seconds by which a worker's clock may be ahead of the store's
 MAX_DELAY = 120.0  # seconds until a run is stored, unless its worker is blocked; usually five
 MAX_STARTS = 500
-
-Decoded = TypeVar("Decoded")
 
 
 class HistoryReader:
@@ -110,7 +108,7 @@ class HistoryReader:
                 if start >= since:
                     yield start, period
 
-    def _read(
+    def _read[Decoded](
         self,
         series: str,
         terms: Sequence[bytes],

@@ -21,7 +21,7 @@ from greenworker.errors import BulkError, PublishError
 
 CHUNK = 1_000  # messages confirmed together; larger chunks are no faster and use more memory
 
-Call = Mapping[str, Any] | Sequence[Any]  # a signature, or (task, args, kwargs, options) with only task required
+type Call = Mapping[str, Any] | Sequence[Any]  # a signature, or (task, args, kwargs, options) with only task required
 _Parts = tuple[str, Sequence[Any] | None, Mapping[str, Any] | None, Mapping[str, Any]]  # name, args, kwargs, options
 
 

@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 TIMEOUT_AFTER_FAILURE = 1.0  # seconds; otherwise each task of a transaction would wait out the same outage
 
-Send = Callable[[float | None], object]  # takes a timeout in seconds, or None for the usual one
+type Send = Callable[[float | None], object]  # takes a timeout in seconds, or None for the usual one
 
 
 class PreparedCall:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from greenworker.base.clock import backoff
 from greenworker.broker.publisher import Outgoing, Publisher
@@ -20,8 +19,6 @@ logger = logging.getLogger(__name__)
 TASK_PUBLISH_TIMEOUT = 300.0  # seconds; well below RabbitMQ's 30-minute limit for acking a task's message
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
 WARN_AFTER = 5.0  # seconds of retries
-
-Value = TypeVar("Value")
 
 
 def publish(publisher: Publisher, messages: Iterable[Outgoing], timeout: float | None) -> None:
@@ -45,7 +42,7 @@ def publish(publisher: Publisher, messages: Iterable[Outgoing], timeout: float |
     retry(publish_rest, lambda exc: isinstance(exc, PublishError) and exc.temporary, timeout)
 
 
-def retry(call: Callable[[], Value], is_outage: Callable[[Exception], bool], timeout: float | None) -> Value:
+def retry[Value](call: Callable[[], Value], is_outage: Callable[[Exception], bool], timeout: float | None) -> Value:
     """Return ``call()``, retrying for up to ``timeout`` seconds while it fails with an outage. None: no retries."""
     if timeout is None:
         return call()

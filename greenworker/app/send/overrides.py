@@ -9,12 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from greenworker.app.send.messages import new_id
 from greenworker.base.records import record
-
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 _MARK = "__greenworker_original__"
 
@@ -64,7 +62,7 @@ class CallRecorder:
 RECORDER: ContextVar[CallRecorder | None] = ContextVar("greenworker_call_recorder", default=None)
 
 
-def original(function: Function) -> Function:
+def original[Function: Callable[..., Any]](function: Function) -> Function:
     """Decorator: mark greenworker's own method, so that any replacement is detected, even one that wraps it."""
     setattr(function, _MARK, function)
     return function

@@ -10,7 +10,7 @@ from __future__ import annotations
 import fnmatch
 import functools
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from greenworker.app.options import SendOptions, check_names
 from greenworker.broker.delivery import QueueSpec
@@ -20,9 +20,8 @@ from greenworker.settings.named import RouteSettings
 
 # Called with the task's name, args, kwargs and the call's options. Returns apply_async options or a queue name, or None
 # to defer to [route PATTERN].
-Router = Callable[[str, Sequence[Any], Mapping[str, Any], Mapping[str, Any]], Mapping[str, Any] | str | None]
+type Router = Callable[[str, Sequence[Any], Mapping[str, Any], Mapping[str, Any]], Mapping[str, Any] | str | None]
 
-Section = TypeVar("Section")  # the settings of one section
 
 DESTINATION_KEYS = ("queue", "exchange", "routing_key")
 
@@ -54,7 +53,7 @@ def configured_route(sections: Mapping[str, RouteSettings], name: str) -> dict[s
     return {key: value for key, value in options.items() if value is not None}
 
 
-def find_section(sections: Mapping[str, Section], name: str) -> Section | None:
+def find_section[Section](sections: Mapping[str, Section], name: str) -> Section | None:
     """Return the section that ``find_pattern`` chooses."""
     pattern = find_pattern(sections, name)
     return None if pattern is None else sections[pattern]

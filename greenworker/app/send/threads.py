@@ -8,11 +8,8 @@ from __future__ import annotations
 import contextvars
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
-from typing import TypeVar
 
 from greenworker.errors import PublishError
-
-Returned = TypeVar("Returned")
 
 MAX_THREADS = 4
 
@@ -22,7 +19,7 @@ def new_threads() -> Executor:
     return ThreadPoolExecutor(MAX_THREADS, "send")
 
 
-async def call_in_thread(threads: Executor, call: Callable[[], Returned], start_timeout: float) -> Returned:
+async def call_in_thread[Returned](threads: Executor, call: Callable[[], Returned], start_timeout: float) -> Returned:
     """Return the result of ``call``, which gets the caller's contextvars.
 
     Raise PublishError if it has not started after ``start_timeout`` seconds. During an outage, each call would

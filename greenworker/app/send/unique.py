@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Protocol, TypeGuard
 
-from greenworker.app.limits import Limited, LimitedTask, unique_of
+from greenworker.app.limits import LimitedTask, unique_of
 from greenworker.app.project import Project
 from greenworker.app.send import outages
 from greenworker.app.send.messages import id_of
@@ -42,7 +42,7 @@ class HasStores(SendingApp, Protocol):
     def stale_locks(self) -> StaleLocks: ...
 
 
-def may_lock(task: Limited | None, settings: Settings) -> TypeGuard[Limited]:
+def may_lock[Limited: LimitedTask](task: Limited | None, settings: Settings) -> TypeGuard[Limited]:
     """Return True if calls of ``task`` may need a lock, apart from one passed in their headers."""
     return task is not None and bool(task.unique or settings.limits)
 

@@ -13,7 +13,7 @@ from decimal import Decimal
 from enum import Enum
 from typing import Any, NamedTuple
 
-FieldPath = tuple[str | int, ...]
+type FieldPath = tuple[str | int, ...]
 
 MISSING = object()
 NUMBERS = (int, float, Decimal)

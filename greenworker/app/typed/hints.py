@@ -19,7 +19,7 @@ from greenworker.protocol.locks import TYPES_HEADER
 MAX_HEADER_BYTES = 96 * 1024  # on RabbitMQ, all headers must fit in one frame of 128 KiB
 MAX_UNPACKED_BYTES = 32 * 1024 * 1024
 
-CallArguments = tuple[list[Any], dict[str, Any]]
+type CallArguments = tuple[list[Any], dict[str, Any]]
 
 
 class Hinted(NamedTuple):

@@ -15,7 +15,7 @@ from typing import NamedTuple
 #         "threading": "_ThreadHandle>=3.13",   # only from this version of its package on
 #         "celery.app.autoretry:add_autoretry_behaviour": "_orig_run",  # that a function sets
 #     }
-Names = Mapping[str, str]
+type Names = Mapping[str, str]
 NO_NAMES: Names = {}
 
 

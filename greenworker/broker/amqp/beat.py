@@ -42,7 +42,7 @@ from greenworker.errors import BrokerError
 from greenworker.protocol.redelivery import mark_sent_again
 
 QUEUE_PREFIX = "greenworker.beat."
-Route = tuple[str, str]  # exchange, routing key
+type Route = tuple[str, str]  # exchange, routing key
 RENEW_INTERVAL = 60.0  # seconds until the token is replaced; RabbitMQ closes a channel after 30 min without an ack
 FIRST_TOKEN_TIMEOUT = 0.5  # seconds to wait for the token after connecting, before assuming another node has it
 YIELD_EVERY = 100  # messages written between yields to other greenlets

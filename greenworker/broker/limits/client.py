@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from greenworker.base.threads import QueueThread
 from greenworker.broker.limits.store import NO_MARK, ClaimResult, LimitStore, PermitClaim
@@ -20,7 +20,6 @@ from greenworker.errors import LimitStoreError, StateFolderError
 
 logger = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
 
 STOP_TIMEOUT = 5.0
 REPLY_TIMEOUT = 20.0  # seconds; longer than two calls can take, since one may already be in progress
@@ -87,7 +86,7 @@ class LimitClient:
         return claim in self._held
 
     @staticmethod
-    def wait(future: Future[Result]) -> Result:
+    def wait[Result](future: Future[Result]) -> Result:
         """Wait for a result. Raise LimitStoreError if none arrives."""
         try:
             return future.result(REPLY_TIMEOUT)

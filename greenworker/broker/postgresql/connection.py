@@ -31,7 +31,7 @@ from greenworker.broker.connection import LoginRefusedError
 from greenworker.broker.waiting import WAIT_STEPS
 from greenworker.errors import BrokerError
 
-Row = tuple[Any, ...]
+type Row = tuple[Any, ...]
 
 MIN_TIMEOUT, MAX_TIMEOUT = 0.2, 86_400.0  # seconds
 REPLY_MARGIN = 0.5  # seconds by which the server gives up before we do, so that we learn of it

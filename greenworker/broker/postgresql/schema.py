@@ -23,7 +23,7 @@ from greenworker.broker.postgresql.address import DEFAULT_SCHEMA, Address
 SCRIPTS = (("1-queues", "1-limits", "1-stores"), ("2-failover",))  # the files of each revision
 REVISION = len(SCRIPTS)
 
-Execute = Callable[[str], list[tuple[Any, ...]]]
+type Execute = Callable[[str], list[tuple[Any, ...]]]
 
 LOCK = "SELECT 1 FROM pg_advisory_xact_lock(1735879539, 0)"  # "gwks"
 # CREATE SCHEMA IF NOT EXISTS would need the right to create schemas, even if this one is there.

@@ -71,7 +71,7 @@ _CLAIM_ROWS = f"""
     SELECT greenworker.message_id(id, ready_at)::text, attempt, is_text, head, body
     FROM claimed ORDER BY claimed.rank, claimed.id"""
 
-Redeclare = Callable[[Sequence[str]], None]
+type Redeclare = Callable[[Sequence[str]], None]
 
 
 class SessionExpiredError(ConnectionLostError):

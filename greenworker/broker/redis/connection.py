@@ -54,7 +54,7 @@ CLIENT_NAME = "greenworker"
 SILENCE_LIMIT = 30.0  # seconds without a reply after which a connection counts as broken, if heartbeats are off
 FROZEN_AFTER = 5.0  # seconds without a reply after which the other connections to the server are given up too
 
-Command = ScriptCall | tuple[Argument, ...]
+type Command = ScriptCall | tuple[Argument, ...]
 
 # After one of these, a connection is unusable. Redis may or may not have run the last commands.
 CONNECTION_ERRORS = (OSError, RedisConnectionError, RedisTimeoutError, InvalidResponse)

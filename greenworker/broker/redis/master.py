@@ -37,7 +37,7 @@ REDIS_PY = tuple(int(part) for part in redis.__version__.split(".")[:2])
 RESP2 = {} if REDIS_PY < (5, 0) else {"protocol": 2}  # redis-py 4 has no other, and no such argument
 _sentinel: Any = redis.sentinel  # only some releases of redis-py annotate it
 
-Node = tuple[str, int]
+type Node = tuple[str, int]
 
 
 def has_hash_tag(prefix: str) -> bool:

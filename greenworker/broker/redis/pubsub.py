@@ -28,7 +28,7 @@ PING_INTERVAL = 10.0  # seconds of silence before a ping; after twice as long, t
 IDLE_LIMIT = 60.0
 RECONNECT_DELAY, RECONNECT_DELAY_MAX = 0.1, 5.0
 
-Listener = Callable[[bytes | None], None]  # see ``ResultWaiter.next`` for its argument
+type Listener = Callable[[bytes | None], None]  # see ``ResultWaiter.next`` for its argument
 
 
 class ResultWaiter:

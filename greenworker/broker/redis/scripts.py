@@ -20,7 +20,7 @@ from functools import cached_property
 
 from greenworker.base.records import record
 
-Argument = str | bytes | int | float
+type Argument = str | bytes | int | float
 
 
 @dataclass(frozen=True)  # no slots: cached_property needs __dict__

@@ -35,7 +35,7 @@ class Document(NamedTuple):
     content_encoding: str
 
 
-OnAnnouncement = Callable[[Document | None], None]  # None: the state may have changed, so read it
+type OnAnnouncement = Callable[[Document | None], None]  # None: the state may have changed, so read it
 
 
 @record

@@ -34,7 +34,7 @@ ID_MARK = "\x00"  # like the next, a character that JSON text cannot contain
 ARGUMENTS_MARK = "\x01"
 
 # Tag, settlement, queue. For REPLACED there is nothing to write: the row is deleted, or another consumer's.
-Settled = tuple[int | str, Settlement, str]
+type Settled = tuple[int | str, Settlement, str]
 
 
 RETURNING = (Settlement.REQUEUE, Settlement.RELEASE)

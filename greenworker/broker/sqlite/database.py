@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 from greenworker.base.records import record
@@ -27,7 +27,6 @@ from greenworker.settings.state_files import Purpose, cannot_open, check_access,
 
 logger = logging.getLogger(__name__)
 
-Result = TypeVar("Result")
 
 CHUNK = 100  # the maximum number of rows that one transaction changes
 LOCK_TIMEOUT = 10.0  # seconds; far longer than any of our transactions, so the lock's holder must be stuck
@@ -261,7 +260,7 @@ class Database:
             connection.execute(f"PRAGMA application_id = {schema.application_id}")
             connection.execute(f"PRAGMA user_version = {schema.version}")
 
-    def _retry_locked(self, call: Callable[[], Result], deadline: float) -> Result:
+    def _retry_locked[Result](self, call: Callable[[], Result], deadline: float) -> Result:
         """Return ``call()``, retrying until ``deadline`` while another process holds the lock that it needs."""
         backoff = MIN_BACKOFF
         while True:

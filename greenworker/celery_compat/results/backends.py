@@ -44,7 +44,7 @@ OUTAGE_TIMEOUT: ContextVar[float] = ContextVar("greenworker_outage_timeout", def
 TIMED_OUT: ContextVar[bool] = ContextVar("greenworker_timed_out", default=False)  # for the rest of the task's run
 IS_ONLY_ATTEMPT: ContextVar[bool] = ContextVar("greenworker_only_attempt", default=False)  # see ``Outage.try_once``
 
-Pause = Callable[[float], object]  # returns after the given seconds, or earlier on a notification
+type Pause = Callable[[float], object]  # returns after the given seconds, or earlier on a notification
 
 # Exceptions that drivers raise while their server is down or needs an operator. They share no base class, but use the
 # names from DB-API 2.0 (PEP 249) or conventional ones. ProgrammingError means that the table is missing.

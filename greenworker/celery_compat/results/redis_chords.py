@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from celery import _state
 from celery import exceptions as celery_errors
@@ -21,8 +21,6 @@ from greenworker.celery_compat.results.backends import is_outage
 from greenworker.errors import EncodeError
 from greenworker.execution.chords import Chords
 from greenworker.protocol.message import TaskMessage
-
-T = TypeVar("T")
 
 
 class CeleryChords(Chords):
@@ -45,7 +43,7 @@ class CeleryChords(Chords):
                 raise reply
         return [reply.encode() if isinstance(reply, str) else reply for reply in replies]  # with decode_responses
 
-    def _retry(self, call: Callable[[], T]) -> T:
+    def _retry[T](self, call: Callable[[], T]) -> T:
         value: T = self._backend.outage.retry(call)
         return value
 

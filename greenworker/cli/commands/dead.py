@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from greenworker.app.app import App
 from greenworker.app.masking import masked_content, masked_headers, parameters_of
@@ -47,9 +47,7 @@ SHORT_ID_CHARS = 8  # length of an id in the list; longer if needed to keep the 
 MAX_BODY_CHARS = 10_000  # for a body that cannot be decoded
 MIN_REASON_CHARS = 20
 MIN_WIDTH_FOR_TIMES = 120  # of the terminal; a narrower list has room only for ages
-Item = TypeVar("Item")  # a dead letter, with or without its parsed headers
-Found = TypeVar("Found", bound=FoundDeadLetter)
-MoreFields = Sequence[Mapping[str, Any]]  # for each message, if any
+type MoreFields = Sequence[Mapping[str, Any]]  # for each message, if any
 _NOT_SHOWN = BROKER_HEADERS | {"argsrepr", "kwargsrepr"}
 
 DESCRIPTION = """\
@@ -174,7 +172,7 @@ def matches(info: DeadLetterInfo, ids: Sequence[str], task: str | None, reason: 
     return reason is None or reason == death.kind or reason.lower() in death.reason.lower()
 
 
-def resolve_ids(ids: Sequence[str], found: Sequence[Found]) -> list[Found]:
+def resolve_ids[Found: FoundDeadLetter](ids: Sequence[str], found: Sequence[Found]) -> list[Found]:
     """Return the dead letters that ``ids`` refer to. An exact match excludes longer IDs with that prefix.
 
     Raise UsageError if an abbreviated ID is ambiguous.
@@ -242,7 +240,9 @@ def _by_queue(found: Sequence[FoundDeadLetter]) -> dict[DeadQueue, list[FoundDea
     return groups
 
 
-def _apply(verb: str, groups: Mapping[DeadQueue, list[Item]], action: Callable[[DeadQueue, list[Item]], int]) -> int:
+def _apply[Item](
+    verb: str, groups: Mapping[DeadQueue, list[Item]], action: Callable[[DeadQueue, list[Item]], int]
+) -> int:
     """Call ``action`` on each queue's messages in chunks, and print the count with ``verb``, such as "deleted"."""
     count = 0
     try:

@@ -23,7 +23,7 @@ from greenworker.settings.command_line import add_arguments, config_files, flag_
 from greenworker.settings.ini import read_ini
 from greenworker.settings.kinds import MAX_DURATION
 
-Values = dict[tuple[str, str], str]
+type Values = dict[tuple[str, str], str]
 
 # Lines that mean the same in the new unit
 COPIED_KEYS = re.compile(

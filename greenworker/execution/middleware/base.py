@@ -19,7 +19,7 @@ from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
 from greenworker.protocol.message import TaskMessage
 
-Hook = Callable[..., object]  # a hook method of the base class, such as ``Middleware.before_run``
+type Hook = Callable[..., object]  # a hook method of the base class, such as ``Middleware.before_run``
 
 
 class Middleware:

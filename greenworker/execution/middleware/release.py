@@ -46,7 +46,7 @@ logger = logging.getLogger(__name__)
 DJANGO = "django"  # in ``[worker] release``
 RELEASE_TIMEOUT = 10.0  # seconds; a database that has not answered by then is gone
 
-Release = Callable[[], object]
+type Release = Callable[[], object]
 
 
 class AsyncRelease:

@@ -41,7 +41,7 @@ _NAMED = frozenset(signal.Signals)
 ANSWER_TIMEOUT = 1.0  # seconds for the signal listener to handle a SIGUSR1
 NO_SIGNAL = b"\0"  # wakes the thread for a new deadline
 
-TimeoutFor = Callable[[signal.Signals], float | None]
+type TimeoutFor = Callable[[signal.Signals], float | None]
 
 
 class Guardian:

@@ -13,7 +13,7 @@ import os
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any, ClassVar, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 from greenworker.green.base import Backend, SlotHandle
 from greenworker.green.log_lock import WAITS_FOR_HUB
@@ -21,12 +21,11 @@ from greenworker.green.unpatching import patch_attribute
 
 POLL_INTERVAL = 1.0  # seconds between checks that the hub is still serving calls
 
-Returned = TypeVar("Returned")
 
 _FORWARDED: contextvars.ContextVar[_ForwardedCall | None] = contextvars.ContextVar("forwarded_call", default=None)
 
 
-def in_calling_thread(function: Callable[..., Returned], *args: Any) -> Returned:
+def in_calling_thread[Returned](function: Callable[..., Returned], *args: Any) -> Returned:
     """Call ``function`` in the native thread whose call this greenlet serves, or else here.
 
     This is for what belongs to the caller's thread, such as its Django connection.
@@ -41,7 +40,7 @@ def in_calling_thread(function: Callable[..., Returned], *args: Any) -> Returned
     return cast(Returned, callback.outcome())
 
 
-def in_hub(function: Callable[[], Returned]) -> Returned:
+def in_hub[Returned](function: Callable[[], Returned]) -> Returned:
     """Call ``function`` in the hub's thread, even from ``asyncio.to_thread``. A forked process calls it directly."""
     calls = HubCalls.of_executor.get(os.getpid())
     return function() if calls is None else calls.call(function)
@@ -61,7 +60,7 @@ class HubCalls:
         self._runner = backend.make_runner()
         self._closed = False
 
-    def call(self, function: Callable[[], Returned]) -> Returned:
+    def call[Returned](self, function: Callable[[], Returned]) -> Returned:
         """Call ``function`` in the hub and wait for it. Return its result, or raise its exception.
 
         It runs in a new greenlet, with the caller's contextvars.
@@ -89,7 +88,7 @@ class HubCalls:
         finally:
             WAITS_FOR_HUB.pop(thread, None)
 
-    def proxy(self, get: Callable[[], Returned]) -> Returned:
+    def proxy[Returned](self, get: Callable[[], Returned]) -> Returned:
         """Return the result of ``get()``. Native threads get a proxy whose methods are called in the hub."""
         if self._caller is None or self._thread_ident() == self._hub_thread:
             return get()

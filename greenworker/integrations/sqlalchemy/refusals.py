@@ -50,7 +50,7 @@ STARVED = "starved"  # a process without any connection is waiting
 REFUSAL = "refusal"
 FIRST_REFUSAL = "first refusal"  # of a series
 
-Waiting = Callable[[], AbstractContextManager[object]]
+type Waiting = Callable[[], AbstractContextManager[object]]
 
 
 class PoolUse(NamedTuple):

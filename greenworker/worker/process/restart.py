@@ -20,7 +20,7 @@ PREFLIGHT_TIMEOUT = 60.0  # seconds to read the settings and import the app
 STOP_TIMEOUT = 5.0
 RESTART_REFUSED = "Not restarting, because the current code or settings failed to load:\n%s"
 
-SpawnPreflight = Callable[[], "subprocess.Popen[str]"]
+type SpawnPreflight = Callable[[], "subprocess.Popen[str]"]
 
 
 class Preflight:

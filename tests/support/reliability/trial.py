@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from greenworker.errors import EXIT_OK
 from greenworker.settings.worker import WorkerSettings
@@ -21,9 +21,8 @@ from tests.support.servers.rabbitmq import RabbitMQ
 from tests.support.servers.redis_server import RedisServer
 from tests.support.worker import Worker
 
-Server = RabbitMQ | RedisServer | Postgres
-Figures = Mapping[str, float]  # a trial's measurements, keyed by a label that includes the unit
-Size = TypeVar("Size")
+type Server = RabbitMQ | RedisServer | Postgres
+type Figures = Mapping[str, float]  # a trial's measurements, keyed by a label that includes the unit
 UNPROVEN = 0.1  # a task that finished this many seconds before a fault may not have been acked yet
 STALL = 1.5  # seconds that a busy machine may add to that
 LOST = "Connection to the broker lost|Lost the connection to (?:redis|broker postgresql)"
@@ -136,7 +135,7 @@ class Trial:
     def __exit__(self, *exc_info: object) -> None:
         self._ending.close()
 
-    def pick(self, short: Size, long: Size) -> Size:
+    def pick[Size](self, short: Size, long: Size) -> Size:
         """Return the value for a trial of this length."""
         return long if self.long else short
 

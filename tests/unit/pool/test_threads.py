@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from greenworker.errors import StopTask
-from greenworker.green.base import Owner, SlotBody, SlotHandle
+from greenworker.green.base import SlotBody, SlotHandle
 from greenworker.green.native import NativeRunner
 from greenworker.pool.base import CAPABILITIES, Run
 from greenworker.pool.slots import ThreadPool
@@ -22,7 +22,7 @@ class ShortOfThreads(NativeRunner):
     def __init__(self, left: int) -> None:
         self.left = left
 
-    def spawn(self, body: SlotBody[Owner], owner: Owner, run: object) -> SlotHandle:
+    def spawn[Owner](self, body: SlotBody[Owner], owner: Owner, run: object) -> SlotHandle:
         if self.left == 0:
             raise RuntimeError("can't start new thread")
         self.left -= 1

@@ -30,9 +30,9 @@ logger = logging.getLogger(__name__)
 RESEND_DELAY = 0.05
 STOP_TIMEOUT = 5.0
 
-Job = Callable[[], object]
+type Job = Callable[[], object]
 # Takes a limit, and a function with which any thread can have a job run before the line advances
-MakeLine = Callable[[HostLimit, Callable[[Job], None]], Line]
+type MakeLine = Callable[[HostLimit, Callable[[Job], None]], Line]
 
 
 class Arbiter:

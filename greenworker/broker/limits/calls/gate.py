@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 ASK = 0  # the host, the id of the run, the numbers of the enclosing calls, and the two flags of a line's Call
 UNREAD = 1  # its response is open, and the task is not reading it
 END = 2  # it has ended, or has given up waiting
-Send = Callable[[tuple[Any, ...]], object]
+type Send = Callable[[tuple[Any, ...]], object]
 
 MAX_ENCLOSING = 8
 OWN_MODULES = ("kombu.", "celery.backends.")  # they reach brokers and result backends, such as SQS and S3

@@ -42,7 +42,7 @@ REFUSED_DELAY = 1.0  # seconds between retries of refused commands
 SCRIPT_BYTES_PER_SECOND = 4_000_000
 SLOW_REPLY_PERIOD = 120.0  # seconds
 
-PipelineStep = tuple[Command, Callable[[Any], None] | None]  # a command, and an optional callback for its reply
+type PipelineStep = tuple[Command, Callable[[Any], None] | None]  # a command, and an optional callback for its reply
 
 TRACKING_CHANNEL = "__redis__:invalidate"
 
