@@ -82,9 +82,9 @@ class ResultAwaited(NamedTuple):
     """The run has begun to wait for the result of another task."""
 
 
-CallObservation = Connecting | CallStarted | CallEnded | BodyEnded
-Observation = CallObservation | Swallowed | Caught | ReceiverFailed | ResultAwaited
-Report = Callable[[Observation], None]
+type CallObservation = Connecting | CallStarted | CallEnded | BodyEnded
+type Observation = CallObservation | Swallowed | Caught | ReceiverFailed | ResultAwaited
+type Report = Callable[[Observation], None]
 
 
 def current_report() -> Report | None:

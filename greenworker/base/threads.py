@@ -17,24 +17,17 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
-import gc
 import logging
 import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from functools import partial
-from itertools import compress
-from operator import call
-from typing import Any, Generic, TypeVar
 
 from greenworker.base.clock import backoff
 
 logger = logging.getLogger(__name__)
 
-Job = TypeVar("Job")
-Returned = TypeVar("Returned")
 
 RESTART_DELAY = 1.0  # seconds before a failed loop is restarted
 # The longest wait for jobs, in seconds. A new job normally interrupts the wait, but not always when a native thread
@@ -72,26 +65,6 @@ def run_with_restart(
                 log("Thread %r failed; restarting it in %g s", name, RESTART_DELAY, exc_info=sys.exc_info())
         if (pause or time.sleep)(RESTART_DELAY):
             return
-
-
-def without_gc(function: Callable[..., Returned], *args: Any) -> Returned:
-    """Call the C function ``function`` while neither the garbage collector nor another thread can run.
-
-    This is the only safe way to read another thread's frames on Python 3.11: creating a frame object can trigger a
-    collection, a finalizer can release the GIL, and the other thread can then free the frames being read.
-
-    All steps run in a single C call. With Python code between them, two threads could leave the collector disabled, or
-    enable it in the middle of each other's call.
-    """
-    enabled: list[bool] = []
-    save = partial(enabled.extend, map(call, [gc.isenabled]))
-    restore: Callable[[], Any] = partial(list, map(call, compress([gc.enable], enabled)))
-    steps: Sequence[Callable[[], Any]] = save, gc.disable, partial(function, *args), restore
-    try:
-        returned: Returned = list(map(call, steps))[2]
-    finally:
-        restore()  # idempotent
-    return returned
 
 
 class Pacer:
@@ -178,7 +151,7 @@ class LoopThread:
                     self._thread = None
 
 
-class QueueThread(LoopThread, Generic[Job]):
+class QueueThread[Job](LoopThread):
     """Processes jobs in order, in batches. Any greenlet or thread may add jobs, even before ``start``.
 
     ``stop`` lets the queued jobs run, but does not retry those that fail. Unprocessed jobs stay in the queue.

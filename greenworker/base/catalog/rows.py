@@ -15,7 +15,7 @@ from typing import NamedTuple
 #         "threading": "_ThreadHandle>=3.13",   # only from this version of its package on
 #         "celery.app.autoretry:add_autoretry_behaviour": "_orig_run",  # that a function sets
 #     }
-Names = Mapping[str, str]
+type Names = Mapping[str, str]
 NO_NAMES: Names = {}
 
 
@@ -49,7 +49,7 @@ class Versions(NamedTuple):
         return f"{self.package} {self.oldest} to {self.newest}"
 
 
-PYTHON = Versions("Python", "3.11", "3.15")
+PYTHON = Versions("Python", "3.12", "3.15")
 
 
 class Row(NamedTuple):
