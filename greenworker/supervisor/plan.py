@@ -11,10 +11,10 @@ from __future__ import annotations
 import enum
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from typing import Generic, NamedTuple
+from typing import NamedTuple
 
 from greenworker.service.ipc import REPORT_INTERVAL
-from greenworker.supervisor.table import Entry, EntryT, Generation, Position, Role, State, Table
+from greenworker.supervisor.table import Entry, Generation, Position, Role, State, Table
 
 START_TIMEOUT = 120.0  # seconds for a replacement to get ready
 CANCEL_TIMEOUT = 30.0  # seconds for a process to exit, if it is stopped before it is ready
@@ -29,12 +29,12 @@ class Action(enum.Enum):
     KILL = State.KILLED
 
 
-class Change(NamedTuple, Generic[EntryT]):
+class Change[EntryT: Entry](NamedTuple):
     action: Action
     entry: EntryT
 
 
-class Start(NamedTuple, Generic[EntryT]):
+class Start[EntryT: Entry](NamedTuple):
     role: Role
     generation: Generation
     position: Position
@@ -45,7 +45,7 @@ class Commit(NamedTuple):
     generation: Generation
 
 
-def next_step(table: Table[EntryT], now: float) -> Change[EntryT] | Start[EntryT] | Commit | None:
+def next_step[EntryT: Entry](table: Table[EntryT], now: float) -> Change[EntryT] | Start[EntryT] | Commit | None:
     """Return the next step towards what is wanted, or None if there is nothing to do but wait."""
     holders: dict[Position, list[EntryT]] = defaultdict(list)
     for entry in table.entries:
@@ -64,7 +64,9 @@ def next_step(table: Table[EntryT], now: float) -> Change[EntryT] | Start[EntryT
     return None
 
 
-def _action_for(entry: Entry, table: Table[EntryT], holders: Sequence[Entry], now: float) -> Action | None:
+def _action_for[EntryT: Entry](
+    entry: Entry, table: Table[EntryT], holders: Sequence[Entry], now: float
+) -> Action | None:
     if entry.state is State.KILLED:
         return None
     if entry.state is State.STOPPING:
@@ -94,7 +96,7 @@ def _action_for_wanted(entry: Entry, others: Sequence[Entry], now: float, *, is_
     return None
 
 
-def _vacancies(
+def _vacancies[EntryT: Entry](
     table: Table[EntryT], holders: dict[Position, list[EntryT]], now: float
 ) -> Iterator[tuple[Generation, Position]]:
     """Yield the positions for which a process should be started now."""
@@ -115,7 +117,7 @@ def _vacancies(
             yield wanted, position
 
 
-def _may_recycle(entry: Entry, table: Table[EntryT], now: float) -> bool:
+def _may_recycle[EntryT: Entry](entry: Entry, table: Table[EntryT], now: float) -> bool:
     """A worker's processes are recycled one at a time."""
     current, worker = table.current, entry.position.worker
     if entry.generation is not current or entry.stopping or now < current.recycles[entry.position].until:
@@ -125,7 +127,7 @@ def _may_recycle(entry: Entry, table: Table[EntryT], now: float) -> bool:
     return len(filled) == len(set(filled)) and not postponers(table, worker)
 
 
-def postponers(table: Table[EntryT], worker: str | None = None) -> list[EntryT]:
+def postponers[EntryT: Entry](table: Table[EntryT], worker: str | None = None) -> list[EntryT]:
     """Return the draining processes for which a worker's recycle has to wait, or without ``worker``, a reload."""
     draining = [each for each in table.entries if each.state is State.DRAINING]
     if worker is not None:
@@ -142,7 +144,7 @@ def _is_name_settled(holders: Sequence[Entry], generation: Generation) -> bool:
     return have_reported and all(each.generation.number <= generation.number for each in owners)
 
 
-def _start_for(position: Position, generation: Generation, table: Table[EntryT]) -> Start[EntryT] | None:
+def _start_for[EntryT: Entry](position: Position, generation: Generation, table: Table[EntryT]) -> Start[EntryT] | None:
     """Start a worker, or the first of its templates that is missing. Return None while an import has to be awaited."""
     own = [each for each in table.entries if each.generation is generation and each.serves(position.worker)]
     source = None
@@ -158,7 +160,7 @@ def _start_for(position: Position, generation: Generation, table: Table[EntryT])
     return Start(Role.WORKER, generation, position, source)
 
 
-def predecessors(entry: Entry, table: Table[EntryT]) -> list[EntryT]:
+def predecessors[EntryT: Entry](entry: Entry, table: Table[EntryT]) -> list[EntryT]:
     """Return the processes whose exit ``entry`` awaits, to send ``worker_ready`` or, with one slot, to take a task."""
     generation, worker = entry.generation, entry.position.worker
     older = [each for each in table.entries if each is not entry and each.generation.number <= generation.number]
@@ -174,7 +176,7 @@ def predecessors(entry: Entry, table: Table[EntryT]) -> list[EntryT]:
     return [each for each in older if each.holds_position and is_same_worker(each)]
 
 
-def template_predecessors(entry: Entry, table: Table[EntryT]) -> list[EntryT]:
+def template_predecessors[EntryT: Entry](entry: Entry, table: Table[EntryT]) -> list[EntryT]:
     """Return the processes whose exit a template awaits before it sends ``worker_ready``."""
     older = [each for each in table.entries if each.generation.number <= entry.generation.number]
     return [each for each in older if each.role is not Role.IMPORT_TEMPLATE and each.serves(entry.position.worker)]

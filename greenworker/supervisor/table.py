@@ -9,7 +9,7 @@ import enum
 import signal
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from greenworker.service.ipc import Report
 from greenworker.settings import Settings
@@ -143,11 +143,8 @@ class Entry:
         return _kind_of_import(settings_of(worker)) == _kind_of_import(settings_of(self.position.worker))
 
 
-EntryT = TypeVar("EntryT", bound=Entry)
-
-
 @dataclass
-class Table(Generic[EntryT]):
+class Table[EntryT: Entry]:
     """``wanted`` differs from ``current`` only during a reload. ``entries`` is replaced whole, for other threads."""
 
     current: Generation

@@ -13,7 +13,7 @@ import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from importlib.machinery import FileFinder
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from greenworker.app.app import App
 from greenworker.app.masking import MaskedCall
@@ -72,7 +72,6 @@ logger = logging.getLogger(__name__)
 
 MAX_ARGUMENT_CHARS = 500  # characters of a task's arguments to show
 
-T = TypeVar("T")
 
 # Seconds to reconnect and settle finished tasks, so that other workers do not rerun them. With quorum queues, a
 # reconnect first declares all the delay queues.
@@ -100,7 +99,7 @@ class TaskExecution(Protocol):
     def excuse_death(self) -> None: ...
 
 
-class FromStep(Generic[T]):
+class FromStep[T]:
     """An attribute of the worker that the boot step ``step`` owns, under the same name."""
 
     def __init__(self, step: str) -> None:

@@ -155,23 +155,15 @@ class InspectMethods:
         """
         return self.ask("isolation")
 
-    def concurrency(self) -> Any:
-        """Show the concurrency limit of each task name, its reason, and what holds its waiting tasks.
-
-        The reply has ``limit``, ``running``, ``waiting`` and ``reason`` for each task name that the worker has
-        received. While some of its tasks wait, ``waits_for`` says for what. Celery nodes do not support this
-        command.
-        """
-        return self.ask("concurrency")
-
     def services(self) -> Any:
-        """Show the busiest hosts that tasks call over HTTP or SMTP, their refusals, and the limits that result.
+        """Show the busiest hosts that tasks call over HTTP or SMTP, their refusals, and their limits.
 
         The reply has the 20 busiest hosts, and the ten that have failed most often in a row. For each, it has the
         ``tasks`` that call it, the calls ``running`` now, the ``seconds`` of a recent call, ``calls_per_minute``,
-        ``refusals_per_minute``, all ``refusals`` so far, the ``failures`` of any kind with the ``last_failure``, and
-        the ``limit`` on its tasks at once with its ``reason``. Under ``[host PATTERN]``, it has the calls that are
-        ``waiting``, and the ``wait_seconds`` of a recent one. Celery nodes do not support this command.
+        ``refusals_per_minute``, all ``refusals`` so far, and the ``failures`` of any kind with the ``last_failure``.
+        Under ``[host PATTERN]``, it has that section as its ``reason``, the ``limit`` of its ``max_running``, the
+        calls that are ``waiting``, and the ``wait_seconds`` of a recent one. Celery nodes do not support this
+        command.
         """
         return self.ask("services")
 

@@ -36,7 +36,7 @@ BUSY_CHECKS = 10  # after this many such checks, each starts twice as many tasks
 MAX_DOUBLINGS = 10  # so one check starts at most 1,024 tasks
 LATE_PENALTY = 3  # a late check shows that the loop is not responsive, and takes this many off the count of checks
 
-StartBatch = Callable[[int | None], None]  # called with the most tasks to start, or None if the loop is idle
+type StartBatch = Callable[[int | None], None]  # called with the most tasks to start, or None if the loop is idle
 
 
 class Batch:

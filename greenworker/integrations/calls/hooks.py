@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from greenworker.base.introspection import signature_of
 
-Method = Callable[..., Any]
+type Method = Callable[..., Any]
 
 
 class MethodHook(NamedTuple):

@@ -60,7 +60,7 @@ class OpenCall:
 
 
 # Takes a call and its response, and returns whether it has arranged for ``report_body_end`` to be called.
-FollowBody = Callable[[OpenCall, Any], bool | None]
+type FollowBody = Callable[[OpenCall, Any], bool | None]
 
 
 class CallTiming:

@@ -6,11 +6,12 @@ import time
 from functools import partial
 from types import SimpleNamespace
 
-from greenworker.base.current import CURRENT
 from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy
+from greenworker.execution.scheduling.gates.concurrency import ConcurrencyGate
+
+from greenworker.base.current import CURRENT
 from greenworker.execution.scheduling import pacer
 from greenworker.execution.scheduling.gates import database
-from greenworker.execution.scheduling.gates.concurrency import ConcurrencyGate
 from greenworker.execution.scheduling.queue import QueueOrder
 from greenworker.execution.scheduling.scheduler import Scheduler
 from greenworker.execution.scheduling.stats import Statistics

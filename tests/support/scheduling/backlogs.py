@@ -9,8 +9,9 @@ import itertools
 import math
 import random
 
-from greenworker.base.observations import LOCK_PREFIX, CallEnded, CallStarted, LockTime
 from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy, Observed, Verdict
+
+from greenworker.base.observations import LOCK_PREFIX, CallEnded, CallStarted, LockTime
 
 START_COST = 0.003  # seconds between two starts in a worker
 FULL_RATE = 1 / START_COST

@@ -9,12 +9,13 @@ from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 
+from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy
+
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.limits.rate_limits import RateLimits
 from greenworker.broker.limits.store import SideQueue
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.task_stores import StartLog
-from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware.base import HookLists, Middleware

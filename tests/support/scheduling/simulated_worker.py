@@ -24,6 +24,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import greenlet
+from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy
+from greenworker.execution.isolation.advice.examinations import Examinations
+from greenworker.execution.scheduling.gates.concurrency import ConcurrencyGate
 
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.limits.breaker import Breaker, BreakerRule
@@ -39,9 +42,7 @@ from greenworker.broker.task_stores import StartRecord
 from greenworker.broker.unsettled import PrefetchCounts
 from greenworker.consumer.pacing import Pacing
 from greenworker.consumer.queues import Prefetch
-from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy
 from greenworker.execution.executor import TaskExecutor
-from greenworker.execution.isolation.advice.examinations import Examinations
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware.base import Middleware, MiddlewareStack
 from greenworker.execution.middleware.breakers import Breakers
@@ -51,7 +52,6 @@ from greenworker.execution.revocations import Revocations
 from greenworker.execution.scheduling.dispatch import Dispatcher
 from greenworker.execution.scheduling.gates.base import Gate
 from greenworker.execution.scheduling.gates.child import ChildGate
-from greenworker.execution.scheduling.gates.concurrency import ConcurrencyGate
 from greenworker.execution.scheduling.gates.database import DatabaseGate
 from greenworker.execution.scheduling.gates.limiter import LastCheck, Limiter
 from greenworker.execution.scheduling.gates.max_running import MaxRunningLimiter

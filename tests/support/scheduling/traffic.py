@@ -14,8 +14,9 @@ from collections import Counter
 from dataclasses import dataclass
 from functools import partial
 
-from greenworker.base.observations import BROKEN_RESPONSE, BodyEnded, CallEnded, CallStarted
 from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy
+
+from greenworker.base.observations import BROKEN_RESPONSE, BodyEnded, CallEnded, CallStarted
 from greenworker.execution.scheduling.stats import Statistics
 from greenworker.protocol.message import TaskMessage
 from tests.support.scheduling.simulated_worker import HELD, STEP, Worker, World, pause

@@ -32,7 +32,7 @@ class Divert:
     on_put: Callable[[], None] | None = None
 
 
-Answer = Wait | Suspend | Divert | None  # None lets it pass. With a Wait, the later tasks of its name wait too
+type Answer = Wait | Suspend | Divert | None  # None lets it pass. With a Wait, the later tasks of its name wait too
 
 
 class Gate:

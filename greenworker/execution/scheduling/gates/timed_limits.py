@@ -21,7 +21,7 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from greenworker.base.clock import TimerEntry
 from greenworker.broker.limits.breaker import CLOSED, Breaker
@@ -35,8 +35,6 @@ from greenworker.execution.scheduling.gates.limiter import CHECK_DELAY, Limiter,
 from greenworker.execution.scheduling.pacer import Batch
 from greenworker.execution.scheduling.stats import TaskStats
 from greenworker.execution.scheduling.waits import RATE
-
-Item = TypeVar("Item")
 
 MAX_FETCHED = 500  # messages of all keys that are fetched and have not started
 MAX_ASKED = 100  # requests, and side queues, per job
@@ -359,5 +357,5 @@ class TimedLimiter(Limiter):
             self._hand_over(permits, swept=True)
 
 
-def _take(items: deque[Item], count: int) -> list[Item]:
+def _take[Item](items: deque[Item], count: int) -> list[Item]:
     return [items.popleft() for _ in range(min(count, len(items)))]

@@ -7,8 +7,8 @@ import time
 from types import SimpleNamespace
 
 import pytest
-
 from greenworker.execution.isolation.advice.examinations import Examinations
+
 from greenworker.execution.scheduling.gates.child import MEASURE_INTERVAL, RESTART_DELAY, START_RETRY_DELAY, ChildGate
 from greenworker.execution.scheduling.pacer import Batch
 from greenworker.execution.scheduling.waits import CHILD

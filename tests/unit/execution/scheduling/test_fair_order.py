@@ -6,9 +6,10 @@ import itertools
 import random
 from dataclasses import replace
 
+from greenworker.execution.auto_concurrency.task_state import TaskState
+
 from greenworker.broker.limits.fair import Fairness
 from greenworker.broker.limits.notation import parse_fair
-from greenworker.execution.auto_concurrency.task_state import TaskState
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.fair.order import HEAD_START, FairQueue
 from greenworker.execution.scheduling.queue import QueueOrder

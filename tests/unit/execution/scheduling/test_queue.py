@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-
 from greenworker.execution.auto_concurrency.task_state import TaskState
+
 from greenworker.execution.scheduling.queue import QueueOrder, WaitingQueue
 from greenworker.execution.scheduling.stats import TaskStats
 from tests.support.execution.fakes import make_app, make_request

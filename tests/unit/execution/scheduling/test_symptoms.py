@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
+from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy, Observed
 
 from greenworker.base.host_failures import INTERRUPTED
 from greenworker.base.observations import CallEnded, CallStarted
-from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy, Observed
-from greenworker.execution.scheduling.symptoms import BAD_HOST, symptom_of
 from greenworker.execution.outcome import Failed
+from greenworker.execution.scheduling.symptoms import BAD_HOST, symptom_of
 from greenworker.integrations.calls.observer import failure_in
 
 ERRORS = {
