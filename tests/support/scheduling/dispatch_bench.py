@@ -9,7 +9,6 @@ from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 
-from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy
 
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.limits.rate_limits import RateLimits
@@ -78,12 +77,11 @@ def make_scheduler(
     pool: Any, executor: TaskExecutor, timer: Any, clock: Any, call_soon: Any, *gates: Gate, divert=None
 ):
     """Return a scheduler that is not paced."""
-    policy = ConcurrencyPolicy(floor=None, memory_budget=1, log=print)
     return Scheduler(
         pool=pool,
         perform=executor.perform,
         gates=gates,
-        statistics=Statistics(policy, lambda: 0, clock, 100, is_green=False),
+        statistics=Statistics(clock, is_green=False),
         order=QueueOrder(),
         make_pacer=Pacer,
         reason_to_skip=executor.reason_to_skip,

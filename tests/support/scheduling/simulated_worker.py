@@ -24,9 +24,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import greenlet
-from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy
-from greenworker.execution.isolation.advice.examinations import Examinations
-from greenworker.execution.scheduling.gates.concurrency import ConcurrencyGate
 
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.limits.breaker import Breaker, BreakerRule
@@ -74,7 +71,7 @@ from tests.support.scheduling.dispatch_bench import IdleMover, make_side_queues
 
 HELD, OTHER = "tests.add", "tests.other"
 QUEUES = ("celery", "urgent")
-FLOWING = ("slots", "limit", "memory", "database", "pool", "child", "max_running", "rate", "quarantine")
+FLOWING = ("slots", "database", "pool", "child", "max_running", "rate", "quarantine")
 STOPPING = ("breaker", "pause")
 STEP = 0.05  # seconds
 ENVELOPE = Envelope(b"x" * 100, None, None, {}, {})
@@ -295,7 +292,6 @@ class Worker:
     ``weight`` is that of the queue ``urgent``.
     """
 
-    baseline = 2
 
     def __init__(
         self,
@@ -303,12 +299,11 @@ class Worker:
         reasons,
         *,
         slots: int = 1_000,
-        is_auto: bool = True,
         rate: str = "2/s",
         permits: int = 2,
         weight: int = 1,
     ) -> None:
-        self.world, self.reasons, self.is_auto = world, reasons, is_auto
+        self.world, self.reasons = world, reasons
         clock, timer = world.clock, world.timer
         self.app = make_app()
         self.app.task(name=OTHER)(lambda: None)
@@ -319,7 +314,7 @@ class Worker:
         self.received = self.connections = 0
         self.rates = RateLimits()
         self.rates.limit(HELD, rate if "rate" in reasons else None)
-        self.statistics = self._make_statistics()
+        self.statistics = Statistics(clock, is_green=True)
         self.queues = {"celery": QueueSpec("celery"), "urgent": QueueSpec("urgent", weight=weight)}
         self.side_queues = make_side_queues(
             self,
@@ -342,7 +337,6 @@ class Worker:
             gates=gates,
             statistics=self.statistics,
             order=QueueOrder(weight=lambda queue: self.queues[queue].weight),
-            baseline=self.baseline,
             make_pacer=lambda start: LoopPacer(start, self.pool, clock, self.idle_calls.append, lambda: 0),
             reason_to_skip=executor.reason_to_skip,
             divert=self.divert,
@@ -369,18 +363,11 @@ class Worker:
         self.pacing.begin()
         self.source = Source(world, self, self.prefetch.begin())
 
-    def _make_statistics(self) -> Statistics:
-        is_auto = "limit" in self.reasons or "memory" in self.reasons
-        policy = ConcurrencyPolicy(floor=2 if is_auto else None, memory_budget=1_000, log=lambda text: None)
-        per_task = 450 if "memory" in self.reasons else 0
-        most = 2 if "limit" in self.reasons else self.pool.size
-        return Statistics(policy, lambda: 100 + per_task * self.pool.busy, self.world.clock, most, is_green=True)
 
     def _make_parts(self) -> SimpleNamespace:
         settings = SimpleNamespace(
             worker=SimpleNamespace(
                 disable_prefetch=False,
-                has_auto_concurrency=self.is_auto and self.pool.size > self.baseline,
                 prefetch_multiplier=2,
                 processes=self.world.processes,
             ),
@@ -422,7 +409,6 @@ class Worker:
         yield PoisonDetector(
             log, world.timer, 3, self.resume, run_in_slot=lambda job: self.pool.submit(lambda _: job())
         )
-        yield ConcurrencyGate(self.statistics, partial(self.ledger.at, Stage.RUNNING), self.bring_forward)
         self.database = DatabaseGate(self.statistics, world.clock, self.wake, takes_turns=False)
         self.database.guard(self)
         yield self.database
@@ -465,9 +451,8 @@ class Worker:
     def _make_child_gate(self) -> Gate:
         return ChildGate(
             names={HELD},
-            pool=SimpleNamespace(acquire=lambda preferred: SimpleNamespace()),
+            pool=SimpleNamespace(acquire=lambda: SimpleNamespace()),
             allowance=SimpleNamespace(children=lambda: 2, update=lambda now: None),
-            examinations=Examinations(2, lambda hazard: None, can_examine=False),
             timer=self.world.timer,
             restart=None,
         )
@@ -495,8 +480,6 @@ class Worker:
     def divert(self, request: Request, answer) -> None:
         self.dispatcher.divert(request, answer)
 
-    def bring_forward(self, stats, choose) -> Request:
-        return self.scheduler.bring_forward(stats, choose)
 
     def wake(self) -> None:
         self.scheduler.wake()

@@ -7,7 +7,6 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from greenworker.execution.isolation.advice.examinations import Examinations
 
 from greenworker.execution.scheduling.gates.child import MEASURE_INTERVAL, RESTART_DELAY, START_RETRY_DELAY, ChildGate
 from greenworker.execution.scheduling.pacer import Batch
@@ -35,7 +34,6 @@ class Bench:
             names={"heavy", "rare"},
             pool=self,
             allowance=self,
-            examinations=Examinations(1, pytest.fail, can_examine=False),
             timer=self.timer,
             restart=self.restart,
         )

@@ -6,7 +6,6 @@ import itertools
 import random
 from dataclasses import replace
 
-from greenworker.execution.auto_concurrency.task_state import TaskState
 
 from greenworker.broker.limits.fair import Fairness
 from greenworker.broker.limits.notation import parse_fair
@@ -25,7 +24,7 @@ class Turns:
     def __init__(self) -> None:
         rules = {task: Fairness(task, KEY) for task in ("export", "mail")}
         self.queue = FairQueue(QueueOrder(), rules, lambda request: False)
-        self.stats = {task: TaskStats(TaskState(task, None)) for task in (*rules, "plain")}
+        self.stats = {task: TaskStats(task) for task in (*rules, "plain")}
         self.running: list[Request] = []
 
     def add(self, customers: str, task: str = "export", priority: int = 0) -> None:

@@ -54,7 +54,7 @@ def test_a_backlog_starts_in_order_and_at_full_speed(world: World, reason: str) 
     assert started == [f"{HELD}-{number}" for number in range(len(started))]
 
 
-@reasons("slots", "limit", "memory", "database", "pool", "child")
+@reasons("slots", "database", "pool", "child")
 def test_processes_start_a_backlog_nearly_in_order(world: World, reason: str) -> None:
     world.processes = 3
     for _ in range(world.processes):
@@ -65,7 +65,7 @@ def test_processes_start_a_backlog_nearly_in_order(world: World, reason: str) ->
     assert max(abs(tasks.index(task) - place) for place, task in enumerate(world.started())) <= 24
 
 
-@reasons("limit", "database", "child")
+@reasons("database", "child")
 def test_one_of_several_processes_looks_past_a_backlog_that_does_not_move(tmp_path: Path, reason: str) -> None:
     world = World(tmp_path, can_release=True)
     world.processes = 2
@@ -140,7 +140,7 @@ def test_other_names_pass_the_backlog_in_its_own_queue(world: World, reason: str
         assert (world.started(OTHER), len(worker.waiting) <= 2 * look_ahead.MIN_KEPT) == ([], True)
 
 
-@reasons("limit", "database", "child")
+@reasons("database", "child")
 def test_many_tasks_pass_a_backlog_that_stays_on_the_broker(tmp_path: Path, reason: str) -> None:
     world = World(tmp_path, can_release=True)
     worker = with_backlog(world, reason)
@@ -292,10 +292,10 @@ def test_a_new_worker_gets_its_share(world: World, reason: str) -> None:
 
 
 def test_a_worker_that_slow_tasks_have_filled_leaves_the_rest_to_a_second_one(world: World) -> None:
-    first = world.start_worker(slots=100, is_auto=False)
+    first = world.start_worker(slots=100)
     world.send(HELD, 200, seconds=600)
     world.run(5)
-    second = world.start_worker(slots=100, is_auto=False)
+    second = world.start_worker(slots=100)
     world.run(5)
     assert (first.pool.busy, second.pool.busy >= 75) == (100, True)
 

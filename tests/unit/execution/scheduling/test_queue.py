@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from greenworker.execution.auto_concurrency.task_state import TaskState
 
 from greenworker.execution.scheduling.queue import QueueOrder, WaitingQueue
 from greenworker.execution.scheduling.stats import TaskStats
@@ -13,7 +12,7 @@ APP = make_app()
 
 
 def make_stats(name: str = "a") -> TaskStats:
-    return TaskStats(TaskState(name, None))
+    return TaskStats(name)
 
 
 def add(waiting: WaitingQueue, stats: TaskStats, count: int, queue: str = "bulk", priority: int | None = None) -> list:

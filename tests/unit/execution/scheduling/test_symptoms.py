@@ -7,7 +7,8 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
-from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy, Observed
+from greenworker.execution.calls.callers import Caller
+from greenworker.execution.calls.counts import CallCounts, Observed
 
 from greenworker.base.host_failures import INTERRUPTED
 from greenworker.base.observations import CallEnded, CallStarted
@@ -30,10 +31,9 @@ def test_the_error_of_a_shared_client_is_a_sign(client):
 
 def request_after(*observations):
     """Return a request whose run has made one call to its task's only service."""
-    policy = ConcurrencyPolicy(floor=2, memory_budget=1 << 30, log=print)
-    task, observed = policy.add_task("task", 100), Observed()
+    counts, task, observed = CallCounts(), Caller("task"), Observed()
     for seen in CallStarted(0, "api:443"), *observations:
-        policy.on_observed(task, observed, seen, 0.0, 1.0)
+        counts.on_observed(task, observed, seen, 1.0)
     return SimpleNamespace(run=SimpleNamespace(observed=observed), child=None)
 
 
