@@ -43,12 +43,11 @@ Metadata = Mapping[str, Progress]
 
 @record
 class NodeProfile:
-    """A node's default queue, its project if that is known, and the destination of each periodic task by name.
+    """A node's project, if that is known, and the destination of each periodic task by name.
 
     The project is known when several projects share the embedded broker (app/project.py).
     """
 
-    queue: str
     project: str = ""
     destinations: Mapping[str, str] = field(default_factory=dict)
 
@@ -77,15 +76,15 @@ def _variant(task: PeriodicTask) -> str:
 class TaskList:
     """The task list stored with one lease.
 
-    ``progress``: the progress of the tasks that the holder sends. ``calls``: their digests, or None if the list has
-    none. ``queue``: the holder's default queue. ``orphans``: see the module docstring. ``orphaned_at``: when they
-    were orphaned, in Unix seconds. ``variants``: each task's variant digest, or None as for ``calls``.
-    ``destinations`` and ``orphan_destinations`` are by name, and likewise may be empty.
+    ``progress``: the progress of the tasks that the holder sends. ``calls``: their digests. ``variants``: their variant
+    digests. ``orphans``: see the module docstring. ``orphaned_at``: when they were orphaned, in Unix seconds.
+    ``destinations`` and ``orphan_destinations`` are by name.
+
+    A list stays on the broker through upgrades, so it may have been stored without digests or destinations.
     """
 
     progress: Mapping[str, Progress]
     calls: frozenset[str] | None = None
-    queue: str | None = None
     orphans: Mapping[str, Progress] = field(default_factory=dict)
     orphaned_at: int = 0
     variants: frozenset[str] | None = None
@@ -107,7 +106,6 @@ class TaskList:
         return cls(
             progress,
             frozenset(holder_info["calls"].split()),
-            holder_info["queue"],
             orphans,
             stored[METADATA_KEY].done,
             variants,
@@ -155,7 +153,7 @@ class TaskList:
                 orphan_destinations.setdefault(name, self.orphan_destinations.get(name, UNKNOWN))
         holder_info = {
             "calls": " ".join(map(profile.digest, sent)),
-            "queue": profile.queue,
+            "queue": "",  # 0.12.0 cannot read a list without this key
             "variants": " ".join(map(_variant, sent)),
             "destinations": {task.name: profile.destinations.get(task.name, UNKNOWN) for task in sent},
             "orphan_destinations": orphan_destinations,
@@ -178,7 +176,6 @@ class Leases:
     * ``tasks``: the periodic tasks that this node sends.
     * ``unsent``: tasks that no node sends, because all leases are held.
     * ``lost``: whether the last ``lead`` found that another node had taken over this node's lease.
-    * ``sent_to_other_queue``: tasks that are listed without destinations, by a node with the default ``other_queue``.
     * ``sent_differently``: tasks that another node sends with different arguments, options or schedules.
     """
 
@@ -192,9 +189,7 @@ class Leases:
         """``first`` is the store of lease 0 and ``make_store`` creates the others. ``tasks``: all of this node's."""
         self.tasks: Sequence[PeriodicTask] = ()
         self.unsent: Sequence[PeriodicTask] = ()
-        self.sent_to_other_queue: Sequence[PeriodicTask] = ()
         self.sent_differently: Sequence[PeriodicTask] = ()
-        self.other_queue = ""
         self.lost = False
         self._stores = [first]
         self._make_store = make_store
@@ -209,7 +204,7 @@ class Leases:
 
     def lead(self) -> bool:
         """Acquire or renew a lease if this node has anything to send. Return whether it holds one."""
-        self.unsent = self.sent_to_other_queue = self.sent_differently = ()
+        self.unsent = self.sent_differently = ()
         missing, number = self._all, 0
         while missing and number < MAX_LEASES:
             if self._acquire(number, missing):
@@ -250,9 +245,6 @@ class Leases:
         if not self._is_relevant(listed):
             self._release([number])
         found = {task.name for task in missing if listed.has(task, self._profile)}
-        if found and not listed.destinations and listed.queue not in {None, self._profile.queue}:
-            self.sent_to_other_queue = [task for task in missing if task.name in found]
-            self.other_queue = str(listed.queue)
         if listed.variants is not None:
             differing = {name for name in found if self._variants[name] not in listed.variants}
             self.sent_differently = [*self.sent_differently, *(task for task in missing if task.name in differing)]

@@ -53,7 +53,7 @@ def leases(app: App, first: BeatStore, tasks: Sequence[PeriodicTask], *, create:
     """Return the leases under which ``tasks`` are sent. ``first`` is the store of lease 0."""
     project = "" if app.project is None else app.project.name
     destinations = {task.name: _destination(app, task) for task in tasks}
-    profile = NodeProfile(app.settings.task.default_queue, project, destinations)
+    profile = NodeProfile(project, destinations)
     return Leases(first, lambda lease: beat_store(app, create=create, lease=lease), tasks, profile)
 
 
@@ -218,18 +218,12 @@ class Scheduler:
 
     def _log_missing(self) -> None:
         """Warn about periodic tasks that no node sends as configured here, if that has changed."""
-        name, unsent, elsewhere = self._app.name, self._leases.unsent, self._leases.sent_to_other_queue
+        name, unsent = self._app.name, self._leases.unsent
         missing = ""
         if unsent:
             missing = (
                 f"no node sends these periodic tasks of {name}: {_format_names(unsent)}. This app name is already used "
                 f"with {MAX_LEASES} different sets of periodic tasks; give each project its own app name"
-            )
-        elif elsewhere:
-            missing = (
-                f"another node sends these periodic tasks of {name} to queue {self._leases.other_queue} instead of "
-                f"{self._app.settings.task.default_queue}, this node's default queue: {_format_names(elsewhere)}. If "
-                "that node belongs to another site or project, upgrade its greenworker, and both will send theirs"
             )
         elif self._leases.sent_differently:
             missing = (

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -11,10 +13,11 @@ from greenworker.app.app import App
 from greenworker.app.signature import Signature
 from greenworker.broker.beat import Progress
 from greenworker.settings import load_settings
-from greenworker.worker.beat.leases import NodeProfile
+from greenworker.worker.beat.leases import METADATA_KEY, NodeProfile
 from greenworker.worker.beat.scheduler import Scheduler, beat_store, leases
 from tests.support.beat import BROKERS, broker_url, take_headers
 from tests.support.clocks import FakeClock
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.every_environment  # each broker has its own store
 
@@ -105,22 +108,24 @@ def test_released_lease_can_move_to_node_holding_another(nodes: Nodes) -> None:
     known.close()
 
 
-def test_interoperates_with_older_node_and_its_stored_progress(nodes: Nodes) -> None:
-    """An older node uses a single lease and stores only the progress."""
-    old_app = App("config", settings=nodes.start(z="x")._app.settings, set_as_current=False)
-    nodes.stop(nodes.all[0])
-    old = beat_store(old_app, create=True)
-    assert old.lead()
-    schedule, now = "every 10s UTC", int(nodes.clock.utcnow().timestamp())
-    assert old.begin({"a": Progress(now, now, schedule)})
-    new = nodes.start(a="shop.a", b="shop.b")
-    assert nodes.next() == ["shop.b"], "the old one sends the other"
-    old.close()
-    old_app.close()
-    assert nodes.next() == ["shop.a", "shop.a", "shop.b"], "that of the last ten seconds, too"
-    nodes.stop(new)
-    assert {name for name in old.progress() if name in {"a", "b"}} == {"a", "b"}
-    old.close()
+@pytest.mark.parametrize("has_digests", [False, True])
+def test_continues_from_a_list_that_an_earlier_release_has_stored(nodes: Nodes, has_digests: bool) -> None:
+    """0.1.0 stored only the progress, and the releases up to 0.11.0 no destinations."""
+    first = nodes.start(a="shop.a")
+    store = beat_store(first._app)
+    stored = store.progress()
+    nodes.stop(first)
+    metadata = stored.pop(METADATA_KEY)
+    if has_digests:
+        written = json.loads(metadata.schedule)
+        older = {"calls": written["calls"], "queue": "celery", "variants": written["variants"]}
+        stored[METADATA_KEY] = Progress(0, 0, json.dumps(older))
+    with closing(store):
+        wait_until(store.lead)
+        assert store.begin(stored)
+    nodes.clock.advance(10)
+    nodes.start(a="shop.a", b="shop.b")
+    assert nodes.next() == ["shop.a", "shop.a", "shop.b"], "the one that it has missed, too"
 
 
 def sent(node: Scheduler) -> list[str]:
@@ -160,7 +165,7 @@ def test_conflicting_task_definition_is_logged(nodes: Nodes, caplog: pytest.LogC
     nodes.start(**same)
     nodes.start(**same)
     assert nodes.next() == ["tasks.report", "tasks.same"]
-    assert "not sent" not in caplog.text and "no node sends" not in caplog.text and "instead of" not in caplog.text
+    assert "not sent" not in caplog.text and "no node sends" not in caplog.text
     for other in (Signature("tasks.report", ("us",)), same["report"].set(priority=3)):
         caplog.clear()
         nodes.start(**{**same, "report": other})
@@ -180,4 +185,4 @@ def test_argument_with_broken_repr_does_not_prevent_sending(nodes: Nodes) -> Non
 
 def test_copied_projects_are_distinguished_by_file_path(nodes: Nodes) -> None:
     task = nodes.start(tick="tasks.tick").tasks[0]
-    assert NodeProfile("celery", "/one/tasks.py").digest(task) != NodeProfile("celery", "/two/tasks.py").digest(task)
+    assert NodeProfile("/one/tasks.py").digest(task) != NodeProfile("/two/tasks.py").digest(task)

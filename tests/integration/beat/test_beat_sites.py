@@ -43,7 +43,7 @@ def test_both_sites_get_their_periodic_task(open_scene: OpenScene, broker: str, 
     assert max(Counter(scene.ids("ran")).values()) == 1, "the sites may share a result backend"
 
 
-@pytest.mark.parametrize("releases", [("", ""), ("0.11.0", ""), ("", "0.11.0")])
+@pytest.mark.parametrize("releases", [("", ""), ("0.12.0", ""), ("", "0.12.0")])
 @pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
 def test_one_site_sends_once_whatever_its_workers_consume(
     open_scene: OpenScene, broker: str, releases: tuple[str, str]
@@ -62,17 +62,3 @@ def test_one_site_sends_once_whatever_its_workers_consume(
             assert first.stop() == 0
             second.wait_for_line("Beat: sent", count=2)
     assert scene.waiting("east") == (first.output + second.output).count("Beat: sent")
-
-
-def test_a_site_gets_its_task_once_the_other_is_upgraded(open_scene: OpenScene) -> None:
-    """0.11.0 would stop sending if another lease listed its tasks."""
-    scene = open_scene("redis")
-    east = site_worker(scene, "-B", name="east", release="0.11.0", settings=settings_of("east", "default"), SITE="east")
-    with east, site_worker(scene, "-B", name="west", settings=settings_of("west", "default"), SITE="west") as west:
-        west.wait_for_line("to queue east instead of west.*upgrade its greenworker")
-        before = runs(scene)["east"]
-        wait_until(lambda: runs(scene)["east"] >= before + 3)
-        assert east.stop() == 0
-        with site_worker(scene, "-B", name="east", settings=settings_of("east", "default"), SITE="east"):
-            then = runs(scene)
-            wait_until(lambda: all(runs(scene)[site] >= then[site] + 3 for site in ("east", "west")), 30.0)
