@@ -23,7 +23,6 @@ from benchmarks.cells import DJANGO
 from benchmarks.contenders import find
 from benchmarks.django_tasks import create_webhooks
 from benchmarks.filling import open_feed
-from benchmarks.processors import on_at_most
 from benchmarks.servers import slow_server
 from benchmarks.stand import Stand
 from benchmarks.trial import Trial
@@ -33,7 +32,6 @@ TOLERANCE = 0.05
 TRIES = 2
 WARMUP_TASKS = 50
 WARMUPS = 2
-PROCESSORS = 2  # -c auto starts with one task for each
 SKIPPING_SHARE = 0.1  # of the tasks may skip a call within a task that still counts, such as a wait for a socket
 COUNTER_TASKS = 2  # start_counting and stop_counting, which are partly counted too
 SHOWN_MODULES = 15
@@ -137,7 +135,6 @@ def _top(modules: Counter[str]) -> str:
 def _measure(workload: Workload, who: str, brokers: Brokers, console: Console) -> Counter[str]:
     with Trial(find(who), brokers).stand("redis", results=True) as stand, slow_server() as url:
         create_webhooks(brokers.postgres, url)
-        stand.processors = on_at_most(PROCESSORS)
         stand.environ = {name: value for name, value in stand.environ.items() if name.startswith(VARIABLES)}
         stand.environ.setdefault("LD_LIBRARY_PATH", "")  # so that every machine has as many variables
         stand.environ["BENCH_DATABASE_PORT"] = str(brokers.postgres.port)

@@ -13,12 +13,9 @@ from benchmarks import (
     fairness,
     fan_out,
     fleet,
-    hazards,
-    live,
     memory,
     mixed,
     order,
-    overload,
     postgresql,
     rates,
     scale_out,
@@ -27,11 +24,9 @@ from benchmarks import (
     streams,
     waiting,
 )
-from benchmarks.contenders import BARE_POOL, CONTENDERS, FAN_OUT_SLOTS, REUSING, fan_out_contenders
+from benchmarks.contenders import BARE_POOL, CONTENDERS, FAN_OUT_SLOTS, GREEN_SLOTS, REUSING, fan_out_contenders
 from benchmarks.hosts import A_SEVENTH_BROKEN
-from benchmarks.overload import FAILED, RUN_TIME, SUCCEEDED
 from benchmarks.rates import CPU, OVER_IDEAL, TASKS
-from benchmarks.services import SPENT, Service
 from benchmarks.trial import Figures, Trial
 from greenworker.base.units import MIB
 
@@ -59,8 +54,6 @@ PREFORK = "celery (Django, prefork, {})".format
 THREADED_POOLS = tuple(name for name in DJANGO_POOLS if "prefork" not in name)
 SHORT_TASK_POOLS = (PREFORK(2), PREFORK(32), *THREADED_POOLS)  # more children only compete for the cores
 WIDE_POOLS = (*map(PREFORK, (32, 48, 64, 90)), *THREADED_POOLS)  # two children would deliver ten webhooks a second
-AUTOMATIC, CELERY_NO_FLAGS, BEST_FIXED = "greenworker (--thread-safe -c auto)", "celery (no flags)", "celery (-c 20)"
-TUNED = ("greenworker (--thread-safe -c 20)", BEST_FIXED)  # for a service that takes twenty calls at once
 CELERY_THREADS, THREAD_SAFE = "celery (-P threads -c N)", "greenworker (--thread-safe -c N)"
 GRAPH_THREADS, GRAPH_THREAD_SAFE = "celery (LangGraph, -P threads)", "greenworker (LangGraph, --thread-safe)"
 TWO_CHILDREN, PREFORK_2 = "greenworker (--children 2)", "celery (-c 2)"
@@ -87,7 +80,7 @@ SHARED_BACKEND = (
     "`result_backend_thread_safe` lets its greenlets share one. It is off by default, and has no flag."
 )
 
-GREEN_DJANGO = "greenworker has `--isolation green`, and `-c auto` unless its name has a number."
+GREEN_DJANGO = f"greenworker has `--isolation green`, and `-c {GREEN_SLOTS}` unless its name has a number."
 
 Medians = Mapping[str, Figures]  # contender -> its figures
 
@@ -169,7 +162,7 @@ def fair_cells() -> dict[str, Cell]:
 def order_cell(broker: str) -> Cell:
     who = "greenworker (green, 2 processes)"
     return Cell(
-        f"The starts of 1,500 tasks of 53 ms on {broker}: `--thread-safe -c auto --processes 2` and prefork `-c 32`",
+        f"The starts of 1,500 tasks of 53 ms on {broker}: `--thread-safe -c 32 --processes 2` and prefork `-c 32`",
         partial(order.burst, broker=BROKERS[broker], count=1_500, cpu_seconds=0.003),
         (who, PREFORK_32),
         (Goal(order.P95, read(who, order.P95), most=32),),
@@ -332,46 +325,6 @@ def mebibytes_after_tasks(medians: Medians) -> float:
     return medians[NAMED_WORKERS][cores.AFTER_LOAD] * memory.MEGABYTE / 2**20
 
 
-def over_older_commit(medians: Medians) -> float:
-    """greenworker's successful tasks a second, over those of the first commit that ``--against`` names."""
-    older = next((who for who in medians if "@" in who), "")  # KeyError if there is none
-    return ratio(AUTOMATIC, older, SUCCEEDED)(medians)
-
-
-def more_failures(medians: Medians) -> float:
-    return medians[AUTOMATIC][FAILED] - medians[CELERY_NO_FLAGS][FAILED]
-
-
-AS_GOOD_AS_PREFORK = (
-    Goal("% of the tasks fail beyond those in prefork", more_failures, most=0),
-    Goal("times the rate of prefork", ratio(AUTOMATIC, CELERY_NO_FLAGS, SUCCEEDED), least=0.95),
-    Goal("times the run time of prefork", ratio(AUTOMATIC, CELERY_NO_FLAGS, RUN_TIME), most=2),
-)
-AS_FAST_AS_BEFORE = (Goal("times the rate of the older commit", over_older_commit, least=0.85),)
-
-
-def overload_cell(title: str, goals: Sequence[Goal], task: str, count: int, delay: float = 0.0) -> Cell:
-    return Cell(
-        title, partial(overload.backlog, task=task, count=count, delay=delay), (AUTOMATIC, CELERY_NO_FLAGS), goals
-    )
-
-
-def hazard_cell(
-    title: str, goals: Sequence[Goal], service: Service, count: int, tuned: Sequence[str] = (), **options: Any
-) -> Cell:
-    """``options`` are those of ``hazards.backlog``."""
-    measure = partial(hazards.backlog, service=service, count=count, **options)
-    return Cell(title, measure, (AUTOMATIC, CELERY_NO_FLAGS, *tuned), goals, once=True)
-
-
-def live_cell(title: str, most_wait: float, service: Service, arrivals: live.Arrivals, **options: Any) -> Cell:
-    """``options`` are those of ``live.traffic``."""
-    measure = partial(live.traffic, service=service, arrivals=arrivals, **options)
-    goal = Goal(live.P95, read(AUTOMATIC, live.P95), most=most_wait)
-    contenders = (AUTOMATIC, CELERY_NO_FLAGS, "celery (-P gevent -c 500)")
-    return Cell(title, measure, contenders, (goal,), once=True, warm_up=f"{options['counted_from']} s of traffic")
-
-
 def as_fast_as_threads(ours: str, celerys: str) -> Goal:
     def compare(medians: Medians) -> float:
         return medians[ours][slow_calls.SECONDS] / medians[celerys][slow_calls.SECONDS]
@@ -379,11 +332,11 @@ def as_fast_as_threads(ours: str, celerys: str) -> Goal:
     return Goal("times the seconds of Celery's threads", compare, most=1.1)
 
 
-def slow_calls_cell(count: int, others: Sequence[str], *goals: Goal) -> Cell:
+def slow_calls_cell(count: int, *goals: Goal) -> Cell:
     return Cell(
         f"{count:,} calls of 20 to 40 s",
         partial(slow_calls.backlog, count=count, slots=count, seconds=(20.0, 40.0)),
-        (THREAD_SAFE, CELERY_THREADS, *others),
+        (THREAD_SAFE, CELERY_THREADS),
         (as_fast_as_threads(THREAD_SAFE, CELERY_THREADS), *goals),
         once=True,
     )
@@ -411,25 +364,6 @@ def cost_goal(other: str, most: float) -> Goal:
     ours, theirs = (f"{name} ({client}, {FAN_OUT_SLOTS['fan-out'][client][name]})" for name in (OURS, other))
     return Goal(f"times the CPU time of {other}, for {client}", ratio(ours, theirs, fan_out.DELIVERY_CPU), most=most)
 
-
-def loses(most: float) -> Goal:
-    return Goal(hazards.LOST, read(AUTOMATIC, hazards.LOST), most=most)
-
-
-def reaches(least: float) -> Goal:
-    return Goal(SUCCEEDED, read(AUTOMATIC, SUCCEEDED), least=least)
-
-
-def keeps(least: float) -> Goal:
-    return Goal("times the rate of the older commit", over_older_commit, least=least)
-
-
-def percent_lost(medians: Medians) -> float:
-    return 100 * medians[AUTOMATIC][hazards.LOST] / medians[AUTOMATIC][hazards.ENDED]
-
-
-FEW_REFUSED = (Goal("% of the calls refused", percent_lost, most=1),)
-WITHIN_BUDGET = (Goal(hazards.PEAK, read(AUTOMATIC, hazards.PEAK), most=1.1 * hazards.BUDGET_MB),)
 
 CELLS = {
     "fan-out": fan_out_cell(
@@ -516,127 +450,10 @@ CELLS = {
     "two-workers": named_workers_cell(
         "Two such workers and beat", ("default", "notify"), Goal("MiB after the tasks", mebibytes_after_tasks, most=300)
     ),
-    "invoice": overload_cell("Take the next free number, in ten tries", AS_GOOD_AS_PREFORK, "invoice", 1_000),
-    "stock": overload_cell("Hold a row lock for 50 ms; wait 1 s at most", AS_GOOD_AS_PREFORK, "stock", 160),
-    "report": overload_cell("8 ms of CPU time between four queries", AS_GOOD_AS_PREFORK, "report", 1_500),
-    "partner": Cell(
-        "Call a 200 ms server that takes 20 calls at once",
-        partial(overload.backlog, task="partner", count=1_000, capacity=20),
-        (AUTOMATIC, CELERY_NO_FLAGS, *TUNED),
-        (
-            Goal("% of the tasks fail", read(AUTOMATIC, FAILED), most=1),
-            Goal("times the rate of the best fixed -c", ratio(AUTOMATIC, BEST_FIXED, SUCCEEDED), least=0.7),
-        ),
-    ),
-    "crawl": overload_cell("Fetch a 200 ms page; three in ten links are dead", AS_FAST_AS_BEFORE, "crawl", 4_000),
-    "query": overload_cell("A query that takes 200 ms", AS_FAST_AS_BEFORE, "query", 1_000),
-    "query-distant": overload_cell("The same, with the database 5 ms away", AS_FAST_AS_BEFORE, "query", 1_000, 0.005),
-    "lookup-distant": overload_cell("Five short queries, 5 ms away", AS_FAST_AS_BEFORE, "lookup", 3_000, 0.005),
-    "internal": hazard_cell(
-        "A service with 8 threads and a listen queue", (loses(0), reaches(30)), Service(threads=8), 2_000
-    ),
-    "notify": hazard_cell(
-        "A service that answers 503 beyond 20 calls at once",
-        (loses(8), reaches(60)),
-        Service(capacity=20),
-        2_000,
-        tuned=TUNED,
-        time_limit=30,
-    ),
-    "notify-workers": hazard_cell(
-        "The same, with three workers", FEW_REFUSED, Service(capacity=20), 2_000, workers=3, time_limit=30
-    ),
-    "notify-names": hazard_cell(
-        "The same, with five task names",
-        FEW_REFUSED,
-        Service(capacity=20),
-        2_000,
-        tasks=[f"notify{number}" for number in range(5)],
-    ),
-    "mail": hazard_cell(
-        "A mail server that takes ten connections",
-        (loses(0),),
-        Service(is_mail=True, capacity=10),
-        1_000,
-        tasks=["mail"],
-    ),
-    "outage": hazard_cell(
-        "A service that hangs for the first 20 s",
-        (Goal("times as many lost as in prefork", ratio(AUTOMATIC, CELERY_NO_FLAGS, hazards.LOST), most=2),),
-        Service(hangs=(0, 20)),
-        2_000,
-        time_limit=25,
-    ),
-    "outage-later": hazard_cell(
-        "A service that hangs for 20 s, after 5 s at full speed", (), Service(hangs=(5, 25)), 4_000, time_limit=26
-    ),
-    "quota": hazard_cell(
-        "300 calls a minute; three retries on 429",
-        (loses(0),),
-        Service(quota=300),
-        2_000,
-        tasks=["retry_on_429"],
-        time_limit=480,
-    ),
-    # With runs of 2 s, the limit grows slowly, so a round of the usual length would hardly test the budget.
-    "upload": hazard_cell(
-        "Hold 20 MB during a 2 s call", WITHIN_BUDGET, Service(seconds=2), 300, tasks=["upload"], time_limit=45
-    ),
-    "convert": hazard_cell(
-        "Run a program that holds 40 MB for 2 s", WITHIN_BUDGET, Service(), 150, tasks=["convert"], time_limit=45
-    ),
-    "roomy": hazard_cell("A service without a limit", (keeps(0.8),), Service(), 4_000),
-    "roomy-flaky": hazard_cell("The same, with 3 % random 503s", (keeps(0.8),), Service(flaky_share=0.03), 4_000),
-    "roomy-hosts": hazard_cell("50 hosts, of which three are down", (keeps(0.8),), Service(), 4_000, hosts=(47, 3)),
-    "uneven": hazard_cell(
-        "Calls of 1 to 20 s, without a limit",
-        (keeps(0.5),),
-        Service(is_uneven=True),
-        1_000,
-        tasks=["ask"],
-        time_limit=60,
-    ),
-    "live-bursts": live_cell(
-        "150 calls of 3 s every 30 s",
-        2,
-        Service(seconds=3),
-        live.burst(150, at=0) + live.burst(150, at=30) + live.burst(150, at=60) + live.burst(150, at=90),
-        counted_from=90,
-    ),
-    "live-blip": live_cell(
-        "Ten calls of 3 s a second; the service is down for 3 s, after 55 s",
-        6,
-        Service(seconds=3, outage=(55, 58)),
-        live.steady(10, until=80),
-        counted_from=50,
-    ),
-    "live-blip-early": live_cell(
-        "Ten calls of 3 s a second; the service is down for 3 s, after 35 s",
-        6,
-        Service(seconds=3, outage=(35, 38)),
-        live.steady(10, until=60),
-        counted_from=30,  # the worker may still be catching up with the backlog of its start
-    ),
-    "live-flaky": live_cell(
-        "The same, with 2 % random 503s instead",
-        6,
-        Service(seconds=3, flaky_share=0.02),
-        live.steady(10, until=70),
-        counted_from=40,
-    ),
-    "live-account": live_cell(
-        "Five calls a second; 30 more of one account get 429",
-        2,
-        Service(),
-        live.steady(5, until=30) + live.burst(30, at=10, account=SPENT),
-        counted_from=10,
-    ),
     "slow-calls": slow_calls_cell(
-        100,
-        ("greenworker (slow calls, --thread-safe -c auto)",),
-        Goal(slow_calls.PEAK, read(THREAD_SAFE, slow_calls.PEAK), most=150 * MIB / memory.MEGABYTE),
+        100, Goal(slow_calls.PEAK, read(THREAD_SAFE, slow_calls.PEAK), most=150 * MIB / memory.MEGABYTE)
     ),
-    "slow-calls-2000": slow_calls_cell(2_000, ()),
+    "slow-calls-2000": slow_calls_cell(2_000),
     "slow-calls-langgraph": Cell(
         "1,500 calls of 3 to 10 s through LangGraph, 500 at once",
         partial(slow_calls.backlog, count=1_500, slots=500, seconds=(3.0, 10.0)),
@@ -733,7 +550,7 @@ CELLS = {
     ),
     "mixed": Cell(
         "200 I/O-bound (100 ms) and 2 CPU-bound (200 ms) tasks a second, then a backlog of 2,020: a Celery project on "
-        "Redis, with `isolation = green` for the first kind and `-c auto`, or prefork `-c 32`",
+        f"Redis, with `isolation = green` for the first kind and `-c {GREEN_SLOTS}`, or prefork `-c 32`",
         mixed.light_and_heavy,
         (LIGHT_GREEN, ALL_GREEN, PREFORK_32),
         (
@@ -776,14 +593,6 @@ CELLS = {
         partial(rates.cost_of_setting, flag="--task-history", on="24h"),
         (OURS,),
         (Goal(rates.EXTRA_COST, own(rates.EXTRA_COST), most=5),),
-    ),
-    "watch": Cell(
-        "A green Celery task that fills 1,000 objects, with `watch_shared_state` and without",
-        rates.cost_of_watch,
-        (PROJECT,),
-        (Goal(rates.EXTRA_COST, read(PROJECT, rates.EXTRA_COST), most=1),),
-        warm_up="a few hundred tasks",
-        note="Python 3.11 does not watch green runs, so measure this with PYTHON=python3.12 or newer.",
     ),
     "metrics": Cell(
         "`/metrics` scraped every 15 seconds, with 200 task names in use",

@@ -18,7 +18,7 @@ SHOP = f"{PLAIN_SHOP} -l INFO"
 POOLED_SHOP = SHOP.replace("shop.celery", "shop.pooled")
 # Older commits, with which ``--pairs`` compares, do not know --thread-safe.
 GREEN_SHOP = f"greenworker {SHOP} --isolation green"
-OFFICE = "-A benchmarks.apps.office.celery worker"
+GREEN_SLOTS = 200  # enough to fill two cores with tasks that compute for 2 ms and wait for 200 ms
 SQLALCHEMY = "-A benchmarks.apps.celery_sqlalchemy worker -c 2"
 EXPORTS = "-A benchmarks.apps.celery_exports worker"
 ASSISTANT = "-A benchmarks.apps.assistant worker"
@@ -81,15 +81,11 @@ _CELERY = Contender(
     # With gevent, it else waits 0.1 s after each message for heartbeats on the connection that carries events.
     events="-E broker.heartbeat=0",
 )
-_SHOP = Contender("greenworker", f"{GREEN_SHOP} -c auto", all_processors=True)
+_SHOP = Contender("greenworker", f"{GREEN_SHOP} -c {GREEN_SLOTS}", all_processors=True)
 # Without the test tools of .venv, of which httpcore and redis-py would import trio and OpenTelemetry
 _LEAN_SHOP = replace(_SHOP, environment="greenworker-lean", package="greenworker")
 # PostgreSQL would refuse a hundred connections.
 SHOP_POOLS = {"prefork": (1, 2, 32, 48, 64, 90), "threads": (64,), "gevent": (90,)}
-ASSISTANT_FLAGS = {
-    "slow calls, --thread-safe -c auto": "--thread-safe -c auto",
-    "--thread-safe -c N": "--thread-safe -c {slots}",
-}
 FAN_OUT = "-A benchmarks.apps.celery_fan_out worker -c {slots} -l WARNING"
 _DELIVERING = replace(_LEAN_SHOP, command=f"greenworker {FAN_OUT} --thread-safe", takes_celerys=True)
 REUSING = "greenworker with `reuse_connections`"
@@ -201,24 +197,14 @@ CONTENDERS = {
         for pool, sizes in SHOP_POOLS.items()
         for size in sizes
     },
-    **{
-        f"greenworker ({flags})": Contender("greenworker", f"greenworker {OFFICE} {flags}", all_processors=True)
-        for flags in ("--thread-safe -c auto", "--thread-safe -c 20")
-    },
-    "celery (no flags)": Contender("celery-django", f"celery {OFFICE}", package="celery", all_processors=True),
-    "celery (-P gevent -c 500)": Contender(
-        "celery-django", f"celery {OFFICE} -P gevent -c 500", package="celery", all_processors=True
-    ),
-    "celery (-c 20)": Contender("celery-django", f"celery {OFFICE} -c 20", package="celery", processes=20),
     "greenworker (--children 2)": Contender(
-        "greenworker", f"greenworker {EXPORTS} --children 2 -c auto", all_processors=True
+        "greenworker", f"greenworker {EXPORTS} --children 2 -c {GREEN_SLOTS}", all_processors=True
     ),
     "celery (-c 2)": Contender("celery", f"celery {EXPORTS} -c 2", processes=2),
     "celery (-P threads -c N)": Contender(WITH_OPENAI, f"celery {ASSISTANT} -P threads -c {{slots}}", package="celery"),
-    **{
-        f"greenworker ({title})": Contender(WITH_OPENAI, f"greenworker {ASSISTANT} {flags}", package="greenworker")
-        for title, flags in ASSISTANT_FLAGS.items()
-    },
+    "greenworker (--thread-safe -c N)": Contender(
+        WITH_OPENAI, f"greenworker {ASSISTANT} --thread-safe -c {{slots}}", package="greenworker"
+    ),
     "celery (LangGraph, -P threads)": Contender(
         WITH_LANGGRAPH, f"celery {GRAPH} -P threads -c {{slots}}", package="celery"
     ),
@@ -238,11 +224,11 @@ CONTENDERS = {
         _GREENWORKER, command=f"{GREENWORKER} --thread-safe".replace("apps.greenworker:app", "apps.celery_customers")
     ),
     "greenworker (light tasks green)": Contender(
-        "greenworker", f"{MIXED} -C benchmarks/apps/mixed.ini", all_processors=True
+        "greenworker", f"{MIXED} -C benchmarks/apps/mixed.ini -c {GREEN_SLOTS}", all_processors=True
     ),
-    "greenworker (green)": Contender("greenworker", f"{MIXED} --thread-safe -c auto", all_processors=True),
+    "greenworker (green)": Contender("greenworker", f"{MIXED} --thread-safe -c {GREEN_SLOTS}", all_processors=True),
     "greenworker (green, 2 processes)": Contender(
-        "greenworker", f"{MIXED} --thread-safe -c auto --processes 2", all_processors=True
+        "greenworker", f"{MIXED} --thread-safe -c 32 --processes 2", all_processors=True
     ),
     "greenworker (4 children)": Contender(
         environment="greenworker",

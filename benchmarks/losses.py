@@ -1,7 +1,4 @@
-"""The cases in which greenworker does worse, as the performance page names them. Each has a cell of the same name.
-
-The page describes those that need ``-c auto`` in words instead.
-"""
+"""The cases in which greenworker does worse, as the performance page names them. Each has a cell of that name."""
 
 from __future__ import annotations
 
@@ -10,9 +7,7 @@ from dataclasses import dataclass
 
 from benchmarks import cores, fleet, streams
 from benchmarks.cells import (
-    ALWAYS_SHARED,
     CHILDREN_4,
-    DJANGO,
     EIGHT_CHILDREN,
     OURS,
     PREFORK,
@@ -49,11 +44,10 @@ LOSSES = {
     ),
     "child-noop": Loss("An empty task in a child process", CPU, {CHILDREN_4: "at `-c 4`"}, {PREFORK_4: "at `-c 4`"}),
     "django-raw-wait": Loss(
-        "Raw SQL and then a wait of 1 s. Each task "
-        "[keeps its connection](../how-to/connections.md#tasks-that-keep-their-connections), unless "
-        "`share_database_connections` is `always`",
+        "Raw SQL and then a wait of 1 s. Green threads gain nothing, because each task "
+        "[keeps its connection](../how-to/connections.md#tasks-that-keep-their-connections)",
         TASKS,
-        {DJANGO: "with `--isolation green -c auto`", SAME_SLOTS: "at `-c 32`", ALWAYS_SHARED: "with `always`"},
+        {SAME_SLOTS: "with `--isolation green -c 32`"},
         {PREFORK(32): "at `-c 32`"},
     ),
     "streams-requests": Loss(

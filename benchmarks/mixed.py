@@ -18,7 +18,7 @@ from tests.support.servers.redis_server import client as redis_client
 RATE = 200  # light tasks a second
 HEAVY_EVERY = 100  # light tasks
 LIGHT_SECONDS, HEAVY_SECONDS = 0.1, 0.2
-# In light tasks. During the warm-up, greenworker's automatic concurrency grows, and children connect.
+# In light tasks. During the warm-up, children start and connect.
 WARMUP, STEADY, BACKLOG = 300, 1_200, 2_000
 HELD = "held"  # the key that keeps the backlog until it is due
 

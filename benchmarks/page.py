@@ -11,7 +11,6 @@ from packaging.version import Version
 from benchmarks import fan_out, postgresql, record, scale_out, slow_calls
 from benchmarks.cells import (
     ALL_CORES,
-    AUTOMATIC,
     CELLS,
     DJANGO,
     DJANGO_POOLS,
@@ -21,11 +20,9 @@ from benchmarks.cells import (
     WITHOUT_FLAGS,
     over_best_celery,
 )
-from benchmarks.contenders import FAN_OUT_SLOTS, SHOP_POOLS
-from benchmarks.hazards import BUDGET_MB, LOST, PEAK
+from benchmarks.contenders import FAN_OUT_SLOTS, GREEN_SLOTS, SHOP_POOLS
 from benchmarks.losses import LOSSES
 from benchmarks.mixed import PSS
-from benchmarks.overload import SUCCEEDED
 from benchmarks.rates import CPU, TASKS
 from benchmarks.record import Measured
 from benchmarks.tables import number
@@ -58,7 +55,7 @@ Compare only the figures of one benchmark, because the [machine and its speed](#
 
 A Celery project gains only once its tasks [run green](isolation.md#the-rule), and more of them at once than in
 Celery. So each section names the flags with which greenworker ran.
-{default}{fan_out}{overhead}{django}{slow_calls}{hazards}{scale_out}{postgresql}{losses}{others}
+{default}{fan_out}{overhead}{django}{slow_calls}{scale_out}{postgresql}{losses}{others}
 ## Method
 
 `scripts/bench NAME` repeats a row, with all contenders and the spread, and `--report` puts it on this page.
@@ -132,8 +129,8 @@ DJANGO_PROJECT = """
 
 An unchanged project drains a backlog, with PostgreSQL, Redis as broker and result backend, late acks and `-l info`.
 Celery reuses its database connections, and prefork has the best `-c` that was tried, up to {most_children}. greenworker
-runs with `--isolation green -c auto`. The figures are tasks per second, including the time in which the concurrency
-grows, and the memory of all processes (PSS) at the end of the backlog.
+runs with `--isolation green -c {slots}`. The figures are tasks per second, and the memory of all processes (PSS) at the
+end of the backlog.
 
 {table}
 {plot}
@@ -146,16 +143,6 @@ project that shares one client avoids the cost in Celery too. Handshakes that co
 narrow the lead.
 """
 PICTURE = "\n![The rate and the memory of each worker, for webhooks over HTTP and over HTTPS](performance.svg)\n"
-HAZARDS = """
-## Services with limits
-
-Another Django project has tasks that catch their errors, so a refused call is lost work that looks like a success.
-A call takes 200 ms and times out after 5 s. The workers have only the flags that are shown, and
-greenworker's `memory_budget` is {budget} MB. A round ends with the backlog, or after 15 s unless the
-row needs longer.
-
-{table}
-"""
 SLOW_CALLS = """
 ## Calls to a language model
 
@@ -170,7 +157,7 @@ SCALE_OUT = """
 
 In `scripts/bench scale-out`, up to four workers drain a backlog of exports that sleep, each in two child processes. The
 broker is Redis, unless the row names another. The autoscaler reads the queue's length every three seconds, as KEDA
-would. greenworker has `concurrency = auto`, and runs the mail with `isolation = green`.
+would. greenworker has `-c {slots}`, and runs the mail with `isolation = green`.
 
 {table}
 """
@@ -185,8 +172,6 @@ LOSING = """
 ## Where it loses
 
 Some tasks [gain nothing](will-it-gain.md) from green threads.
-`-c auto` grows slowly with slow calls (`slow-calls`), finds a service's limit by having calls
-refused (`notify`), and loses far more calls than prefork when a service begins to hang (`outage-later`).
 
 In this table, the other worker is Celery's prefork pool, unless the row names another. Where a row shows no flags,
 greenworker runs its own App, with a slot for each task.
@@ -225,7 +210,6 @@ def _page(cells: Mapping[str, Measured]) -> str:
     default = take(name for name, cell in others.items() if WITHOUT_FLAGS[0] in cell.contenders)
     losses = take(LOSSES)
     django = take(name for name, cell in others.items() if ALL_CORES in cell.contenders)
-    hazards = take(name for name, cell in others.items() if LOST in cell.medians().get(AUTOMATIC, ()))
     slow = take(name for name in others if name.startswith("slow-calls"))
     overhead = take(["empty", "memory"])
     scaled = take(["scale-out"])
@@ -239,12 +223,12 @@ def _page(cells: Mapping[str, Measured]) -> str:
             DJANGO_PROJECT,
             _django_rows(django),
             django,
+            slots=GREEN_SLOTS,
             most_children=_most_children(django),
             plot=PICTURE if PLOT in files(cells) else "",
         ),
         slow_calls=_section(SLOW_CALLS, _worker_rows(slow, slow_calls.UNITS), slow),
-        hazards=_section(HAZARDS, _worker_rows(hazards, (SUCCEEDED, LOST, PEAK)), hazards, budget=BUDGET_MB),
-        scale_out=_section(SCALE_OUT, _scale_out_rows(scaled), scaled),
+        scale_out=_section(SCALE_OUT, _scale_out_rows(scaled), scaled, slots=GREEN_SLOTS),
         postgresql=_section(POSTGRESQL, _worker_rows(on_postgresql, postgresql_units), on_postgresql),
         losses=_section(LOSING, _loss_rows(losses), losses),
         others=_section(OTHERS, _rows(others), others),

@@ -12,10 +12,9 @@ from statistics import median
 
 from rich.console import Console
 
-from benchmarks import django_tasks, overload, streams
+from benchmarks import django_tasks, streams
 from benchmarks.brokers import Brokers
 from benchmarks.cells import (
-    AUTOMATIC,
     CHILDREN_4,
     DJANGO,
     OURS,
@@ -84,9 +83,7 @@ PAIRS = {
         "rabbitmq",
         has_database=False,
     ),
-    "django-webhook": Pair(
-        "A green Django webhook with `-c auto`, against 0.7.0", DJANGO, f"{DJANGO}@{RELEASE_7}", "deliver", 4_000
-    ),
+    "django-webhook": Pair("A green Django webhook, against 0.7.0", DJANGO, f"{DJANGO}@{RELEASE_7}", "deliver", 4_000),
     "django-receiver": Pair(
         "The same with a `connection_created` receiver and `-c 32`, against prefork",
         SAME_SLOTS,
@@ -99,13 +96,6 @@ PAIRS = {
         "greenworker (SQLAlchemy, 2)",
         "celery (SQLAlchemy, 2)",
         "transactions",
-        1_500,
-    ),
-    "invoice": Pair(
-        "Take the next free number with `--thread-safe -c auto`, against prefork",
-        AUTOMATIC,
-        "celery (no flags)",
-        "invoice",
         1_500,
     ),
     "streams-requests": Pair(
@@ -153,8 +143,7 @@ def _filled(pair: Pair, who: str, brokers: Brokers) -> Iterator[Stand]:
         stand.processors = on_at_most(1)
         if pair.has_database:
             django_tasks.create_webhooks(brokers.postgres, url)
-            brokers.postgres.execute(overload.TABLES)
-            stand.environ.update(BENCH_DATABASE_PORT=str(brokers.postgres.port), BENCH_SERVER=url)
+            stand.environ["BENCH_DATABASE_PORT"] = str(brokers.postgres.port)
             django_tasks.send_copies(stand, pair.task, pair.count)
         else:
             stand.send(pair.task, count=pair.count)

@@ -21,7 +21,7 @@ BACKLOG_SECONDS = 10.0  # longer, since small differences count there, and the m
 EMPTYING_INTERVAL = 0.2
 SLEEPERS, SLEEP_SECONDS = 5_000, 0.5
 SLOTS_TIMEOUT = 180.0
-COMPARED, COMPARED_TYPICAL = 50_000, 3_000  # tasks of each of two workers that run at once
+COMPARED = 3_000  # tasks of each of two workers that run at once
 COMPARED_WARMUP = 0.04  # of those are left out at each end, where a worker fills and empties its prefetch window
 COMPARED_TIMEOUT = 25.0
 COMPUTED, COMPUTED_SECONDS = 15_000, 0.001
@@ -51,14 +51,7 @@ def tasks_with_events(trial: Trial) -> Figures:
 
 def cost_of_setting(trial: Trial, *, flag: str, on: str) -> Figures:
     """CPU time of a task that computes for 3 ms and waits five times, with a setting ``on`` and with it off."""
-    with_it, without = _side_by_side(trial, "redis", ((flag, on), (flag, "no")), COMPARED_TYPICAL, "typical")
-    return {EXTRA_COST: 100 * (with_it / without - 1), CPU_WITH: with_it, CPU_WITHOUT: without}
-
-
-def cost_of_watch(trial: Trial) -> Figures:
-    """CPU time of a short task that does nothing but assign, with the watch for shared state and without."""
-    flags = [("--worker-watch-shared-state", switch) for switch in ("yes", "no")]
-    with_it, without = _side_by_side(trial, "redis", flags, COMPARED // 5, "assigns")
+    with_it, without = _side_by_side(trial, "redis", ((flag, on), (flag, "no")), COMPARED, "typical")
     return {EXTRA_COST: 100 * (with_it / without - 1), CPU_WITH: with_it, CPU_WITHOUT: without}
 
 

@@ -1,13 +1,12 @@
-"""What the Django projects' tasks call: a slow web server, and a proxy that makes the database distant."""
+"""The slow web server that the Django project's tasks call."""
 
 from __future__ import annotations
 
 import asyncio
-import math
 import ssl
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import certifi
@@ -18,18 +17,16 @@ HOST = "127.0.0.1"
 BACKLOG = 4_096
 RESPONSE_SECONDS = 0.2
 STOP_TIMEOUT = 10.0
-CHUNK_BYTES = 65_536
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 BUSY = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n"
 
 
 @contextmanager
-def slow_server(capacity: float = math.inf, tls: ssl.SSLContext | None = None) -> Iterator[str]:
-    """Yield the URL of a server that answers after RESPONSE_SECONDS, and with 503 beyond ``capacity`` calls at once."""
-    serving: set[SlowResponder] = set()
+def slow_server(tls: ssl.SSLContext | None = None) -> Iterator[str]:
+    """Yield the URL of a server that answers after RESPONSE_SECONDS."""
 
     def listen(loop: asyncio.AbstractEventLoop) -> Awaitable[asyncio.Server]:
-        return loop.create_server(lambda: SlowResponder(serving, capacity), HOST, 0, backlog=BACKLOG, ssl=tls)
+        return loop.create_server(SlowResponder, HOST, 0, backlog=BACKLOG, ssl=tls)
 
     with in_thread(listen) as port:
         yield f"https://localhost:{port}/" if tls else f"http://{HOST}:{port}/"
@@ -48,41 +45,9 @@ def private_authority(folder: Path) -> tuple[ssl.SSLContext, Path]:
 class SlowResponder(asyncio.Protocol):
     """Answers the one request of a connection. It parses nothing, to leave the processors to the contender."""
 
-    def __init__(self, serving: set[SlowResponder], capacity: float) -> None:
-        self._serving = serving
-        self._capacity = capacity
-
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.WriteTransport)
-        if len(self._serving) >= self._capacity:
-            transport.write(BUSY)
-        else:
-            self._serving.add(self)
-            asyncio.get_running_loop().call_later(RESPONSE_SECONDS, self._answer, transport)
-
-    def _answer(self, transport: asyncio.WriteTransport) -> None:
-        self._serving.remove(self)
-        transport.write(OK)
-
-
-@contextmanager
-def distant(port: int, delay: float) -> Iterator[int]:
-    """Yield a port that leads to ``port``, and adds ``delay`` to each round trip."""
-
-    async def connect(client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
-        with suppress(asyncio.CancelledError):  # the proxy stops; Python 3.11 would log that as an error
-            reader, writer = await asyncio.open_connection(HOST, port)
-            await asyncio.gather(_forward(client_reader, writer, delay), _forward(reader, client_writer, 0))
-
-    with in_thread(lambda loop: asyncio.start_server(connect, HOST, 0, backlog=BACKLOG)) as proxy_port:
-        yield proxy_port
-
-
-async def _forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, delay: float) -> None:
-    with closing(writer), suppress(ConnectionError):  # the worker is killed at the end of a round
-        while chunk := await reader.read(CHUNK_BYTES):
-            await asyncio.sleep(delay)
-            writer.write(chunk)
+        asyncio.get_running_loop().call_later(RESPONSE_SECONDS, transport.write, OK)
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Web and mail servers with the limits that real ones have, for benchmarks and tests."""
+"""Web and mail servers with the limits that real ones have, for the tests."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import math
 import random
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 
 from benchmarks.servers import BACKLOG, HOST, RESPONSE_SECONDS, in_thread
@@ -21,17 +21,12 @@ class Service:
     """How a server behaves, and what it has seen. Its times count from the first call."""
 
     seconds: float = RESPONSE_SECONDS
-    is_uneven: bool = False  # calls take 1 to 20 s instead, like those to a language model
     is_mail: bool = False
     capacity: float = math.inf  # it refuses more calls at once
-    threads: int | None = None  # it queues more calls at once
     quota: float = math.inf  # calls in each ``quota_period``
     quota_period: float = 60.0
-    sends_retry_after: bool = False
     flaky_share: float = 0.0  # of the calls get 503, whatever the load
-    hangs: tuple[float, float] = (0.0, 0.0)  # from when until when, like the next
-    outage: tuple[float, float] = (0.0, 0.0)
-    spread: float = 0.0  # by which share a call may be quicker or slower than ``seconds``
+    outage: tuple[float, float] = (0.0, 0.0)  # from when until when
     content_type: str = "text/plain"
 
     def __post_init__(self) -> None:
@@ -39,7 +34,6 @@ class Service:
         self._began_at = 0.0
         self._period = self._spent = 0
         self._dice = random.Random(1)
-        self._threads = asyncio.Semaphore(self.threads) if self.threads else nullcontext()
 
     @contextmanager
     def running(self, port: int = 0) -> Iterator[str]:
@@ -66,14 +60,8 @@ class Service:
         if refusal := self._refusal(age):
             self.refused += 1
             return refusal
-        seconds = min(20, 1 + self._dice.expovariate(1 / 3)) if self.is_uneven else self.seconds
-        if self.spread:
-            seconds *= self._dice.uniform(1 - self.spread, 1 + self.spread)
-        if self.hangs[0] <= age < self.hangs[1]:
-            seconds += self.hangs[1] - age
         with self._counted():
-            async with self._threads:
-                await asyncio.sleep(seconds)
+            await asyncio.sleep(self.seconds)
         return "200 OK"
 
     def _refusal(self, age: float) -> str:
@@ -86,8 +74,7 @@ class Service:
         self._spent += 1
         if self._spent <= self.quota:
             return ""
-        header = f"\r\nRetry-After: {math.ceil(self.quota_period - age % self.quota_period)}"
-        return "429 Too Many Requests" + (header if self.sends_retry_after else "")
+        return "429 Too Many Requests"
 
     async def _receive_mail(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.calls += 1

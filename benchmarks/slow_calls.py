@@ -16,7 +16,7 @@ from benchmarks.processors import on_at_most
 from benchmarks.servers import BACKLOG, HOST, in_thread
 from benchmarks.trial import Figures, Trial
 
-CORES = 2  # -c auto starts with one task for each
+CORES = 2  # as the performance page says, however many the machine has
 TIMEOUT = 600.0
 SAMPLE_INTERVAL = 0.5
 ANSWER = json.dumps({"choices": [{"index": 0, "message": {"role": "assistant", "content": "Yes."}}]}).encode()

@@ -51,7 +51,7 @@ class Stand:
             "PYTHONPATH": str(self.workplace),
             "BENCH_BROKER": broker,
             "BENCH_SLOTS": str(slots),
-            "STATE_DIRECTORY": str(folder / "state"),  # or greenworker would remember what earlier rounds taught it
+            "STATE_DIRECTORY": str(folder / "state"),  # or a round would find the state of earlier ones
             VARIABLE: str(folder / "tally"),
             **({"BENCH_RESULTS": results} if results else {}),
         }

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from types import SimpleNamespace
 from typing import Any
 
 from celery import Celery
@@ -24,14 +23,6 @@ for function in (noop, sleep, stamp):
 def sends() -> None:
     """Send a task to a queue that nobody reads."""
     app.tasks["noop"].apply_async(queue="unread")
-    tally.end()
-
-
-@app.task(name="assigns")  # type: ignore[untyped-decorator]
-def assigns() -> None:
-    for number in range(1_000):
-        row = SimpleNamespace()
-        row.number = number
     tally.end()
 
 

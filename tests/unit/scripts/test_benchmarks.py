@@ -11,19 +11,9 @@ from xml.etree import ElementTree
 
 import pytest
 
-from benchmarks import calls, environments, mixed, overload, page, record
+from benchmarks import calls, environments, mixed, page, record
 from benchmarks.__main__ import choose, read_arguments
-from benchmarks.cells import (
-    ALL_CORES,
-    ALL_GREEN,
-    AUTOMATIC,
-    CELERY_NO_FLAGS,
-    CELLS,
-    DJANGO,
-    LIGHT_GREEN,
-    OURS,
-    PREFORK_32,
-)
+from benchmarks.cells import ALL_CORES, ALL_GREEN, CELLS, DJANGO, LIGHT_GREEN, OURS, PREFORK_32
 from benchmarks.contenders import find
 from benchmarks.losses import LOSSES
 from benchmarks.rates import CPU, TASKS
@@ -179,16 +169,6 @@ def test_a_table_names_the_warm_ups_of_its_rows() -> None:
     cells = {"fleet": record.read()["fleet"], "mixed": curve({LIGHT_GREEN: dict.fromkeys(CELLS["mixed"].shown, 1.0)})}
     lines = page.files(cells)[page.PAGE]().splitlines()
     assert [line for line in lines if line.startswith("The warm-up")] == ["The warm-up was about 300 tasks in `mixed`."]
-
-
-def test_failed_runs_count_towards_neither_rate_nor_run_time() -> None:
-    ours, celery = overload.summarize([0.1, 0.2, 0.6, -9.0], seconds=2), overload.summarize([0.1], seconds=1)
-    cell = curve({AUTOMATIC: ours, CELERY_NO_FLAGS: celery})
-    assert [value for _, value in goals("invoice", cell)] == [25, 1.5, 2]
-    assert not list(goals("crawl", cell))
-    assert [value for _, value in goals("crawl", curve({AUTOMATIC: ours, f"{AUTOMATIC}@abc": celery}))] == [1.5]
-    text = page.files({"invoice": cell})[page.PAGE]()
-    assert "| successful tasks/s | 1.5 | 1 | `invoice` |" in text
 
 
 @pytest.mark.parametrize("name", LOSSES)
