@@ -41,7 +41,7 @@ class Fleet:
         now, before = time.time(), self.nodes
         self.forget("" if answer["nodes"] else "no node has replied")
         self.measured_at = now
-        self.observed = read(Deployment, answer.get("observed", {}))  # an older worker has none
+        self.observed = read(Deployment, answer["observed"])
         if not answer["nodes"]:  # then no queue seems to have a consumer
             return
         self.roster.note_poll(answer["nodes"])

@@ -140,7 +140,7 @@ class Totals:
                 continue  # after an upgrade and a reload, the worker is newer than this process
             task = self._bounded_key(self.tasks, name, OTHER)
             self.tasks[task] = tuple(map(add, self.tasks.get(task, (0,) * LENGTH), numbers))
-        for name, added in metrics.get("costs", {}).items():  # after a rollback and a reload, the worker has none
+        for name, added in metrics["costs"].items():
             task = self._bounded_key(self.costs, name, OTHER)
             self.costs[task] = plus(self.costs.get(task, {}), added)
         for exception, name, count, last_at, text in metrics["failures"]:
@@ -349,7 +349,7 @@ class Overview:
         found = [each for child in self.workers if (each := child.metrics.get("isolation"))]
 
         def tasks(key: str) -> list[dict[str, str]]:
-            reasons = {name: reason for each in found for name, reason in each.get(key, {}).items()}
+            reasons = {name: reason for each in found for name, reason in each[key].items()}
             return [{"name": name, "reason": reason} for name, reason in reasons.items()]
 
         return {

@@ -124,7 +124,7 @@ def test_the_commands_show_where_each_name_runs_and_why(shop):
         run_all(shop, worker, "deliver", [(host,)] * 60)
     shop.environ["COLUMNS"] = "200"
     report = shop.run_with_workers("doctor", "--timeout", "5s").stdout
-    assert re.search(r"shop.deliver .* mostly waits +process +green \(no shared state in \d+ runs\)", report)
+    assert re.search(r"shop.deliver .* mostly waits +process +green", report)
     assert re.search(r"shop.steps .* too few runs +process +unknown", report)
     assert not re.search(r"clean|\[task ", report)
     places = shop.run_with_workers("inspect", "isolation", "--timeout", "5s").stdout
@@ -135,17 +135,22 @@ def test_the_commands_show_where_each_name_runs_and_why(shop):
     assert "In child processes: shop.deliver, shop.steps\n" in top
 
 
-def test_green_threads_suit_a_task_that_computes_a_little_after_a_long_wait(shop):
-    worker = start(shop, "-c", "2")
+@pytest.mark.parametrize("isolation", ["process", "green"])
+def test_green_threads_suit_a_task_that_computes_a_tenth_or_warms_up_wherever_it_runs(shop, isolation):
+    worker = start(shop, "-c", "4", *(["--thread-safe"] if isolation == "green" else []))
     run_all(shop, worker, "mostly_waits", [()] * 12)
-    task = doctor(shop)["tasks"]["shop.mostly_waits"]
-    assert (task["isolation"], task["behavior"], task["suits"]) == ("process", "mostly waits", "green")
+    run_all(shop, worker, "warms_up", [()] * 24)
+    report = doctor(shop)
+    for name in "shop.mostly_waits", "shop.warms_up":
+        task = report["tasks"][name]
+        assert (task["isolation"], task["behavior"], task["suits"]) == (isolation, "mostly waits", "green")
+    assert not [each for each in report["findings"] if "isolation = process" in each["fix"]]
 
 
 def test_a_green_task_that_blocks_the_loop_gets_its_line_and_the_section_that_moves_it(shop):
     line = r"shop.py:\d+ \(stalls\)"
     worker = start(shop, "--thread-safe")
-    run_all(shop, worker, "stalls", [()])
+    run_all(shop, worker, "stalls", [()] * 3)  # one might be a warm-up
     logged = worker.wait_for_line("Event loop was blocked")
     assert re.search(rf"shop.stalls\[.* was at \S*{line}", logged)
     assert "add the lines '[task shop.stalls]' and 'isolation = process' to the worker's INI file" in logged
@@ -161,13 +166,13 @@ def test_a_green_task_that_blocks_the_loop_gets_its_line_and_the_section_that_mo
     assert "Event loop" not in worker.output
 
 
-@pytest.mark.parametrize("arguments", [[], ["--thread-safe", "-c", "auto"]], ids=["default", "green"])
+@pytest.mark.parametrize("arguments", [[], ["--thread-safe", "-c", "100"]], ids=["default", "green"])
 def test_one_broken_customer_among_healthy_ones_is_found(shop, arguments):
     worker = start(shop, *arguments)
     with Service(seconds=0).running(free_port()) as healthy, closed_port() as broken:
         run_all(shop, worker, "deliver", [*[(healthy,)] * 4, (broken,), *[(healthy,)] * 3] * 25)
     report = doctor(shop)
-    assert report["tasks"]["shop.deliver"]["tally"]["bad"]["all"] == 0, "the runs have failed for one customer"
+    assert report["tasks"]["shop.deliver"]["tally"]["bad_runs"] == 0, "the runs have failed for one customer"
     findings = {each["kind"]: each for each in report["findings"] if each["subject"] in {broken, healthy}}
     assert findings["refused_calls"]["text"].startswith(
         f"25 run(s) of shop.deliver succeeded although their call to {broken}"

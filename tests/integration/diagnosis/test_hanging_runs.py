@@ -13,7 +13,7 @@ from tests.support.worker import run
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("isolation", ["auto", "process"])
+@pytest.mark.parametrize("isolation", ["green", "process"])
 def test_doctor_warns_of_one_hanging_run_and_its_fix_stops_it(open_scene, isolation):
     scene = open_scene("sqlite", results=True, task={"isolation": isolation})
 

@@ -11,6 +11,7 @@ from benchmarks.services import Service
 from greenworker.base.resources import cpu_count
 from tests.conftest import skip_or_fail
 from tests.support import speed
+from tests.support.execution.advice import sections_of
 from tests.support.monitoring import browser as browser_support
 from tests.support.monitoring.dashboard import go, text_of
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
@@ -20,7 +21,6 @@ from tests.support.servers.redis_server import RedisServer
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 
-EMAIL = "Send Email [eu]*"
 HOLD = "mostly waits, but a worker process runs only"
 SOON = 2  # seconds until the warning, in most tests
 CORES = cpu_count()
@@ -111,15 +111,19 @@ def test_a_prefork_project_goes_from_the_warning_through_the_doctors_file_to_gre
         assert (finding["level"], finding["subject"]) == ("warning", "shop.ask")
         assert finding["fix"].endswith("\ngreenworker doctor -A shop:app --write next.ini")
 
-        command = shlex.split(fix.partition("this command writes: greenworker ")[2])
+        command = shlex.split(fix.partition("how to check both: greenworker ")[2])
         report = shop.run_with_workers(*command, "--timeout", "3s").stdout
         written = (shop.scene.folder / "next.ini").read_text()
         assert re.findall(r"^\[task .*", written, re.MULTILINE) == ["[task shop.ask]", "[task shop.charge]"]
         assert "you vouch" in written
+        assert sections_of(written) == {}
         assert worker.output.count(HOLD) == 1
         assert service.peak == CORES
         assert worker.pid not in pids(worker, "shop.ask")
 
+        # The owner has read both tasks, and vouches only for the first.
+        vouched = re.sub(r"(?m)^#(?=concurrency|children)", "", written).replace("#isolation", "isolation", 1)
+        (shop.scene.folder / "next.ini").write_text(vouched)
         (printed,) = re.findall(r"^\s*greenworker worker (.*)", report, re.MULTILINE)
         worker = restart(shop, worker, service, *shlex.split(printed))
         send(shop, "shop.ask", host, 300 * CORES)
@@ -142,8 +146,8 @@ def test_a_gevent_project_hears_once_of_the_flag_that_lets_more_run(shop):
         text, fix = warning(worker)
         assert time.monotonic() - sent_at >= SOON
         assert "because the concurrency is Celery's default" in text
-        flag = re.fullmatch(r"if your services take (\d+) calls at once, restart the worker with (-c \1)", fix)
-        assert re.search(r"restart the worker with -c \d+$", held(shop)["fix"])
+        flag = re.match(r"if your services take (\d+) calls at once, restart the worker with (-c \1)\. To check", fix)
+        assert re.search(r"restart the worker with -c \d+\.", held(shop)["fix"])
         wait_for_runs(worker, "shop.ask", service.calls + 7 * CORES)  # so the worker has looked again
         assert worker.output.count(HOLD) == 1
         assert service.peak == CORES
@@ -152,6 +156,14 @@ def test_a_gevent_project_hears_once_of_the_flag_that_lets_more_run(shop):
         restart(shop, worker, service, "-P", "gevent", *flag[2].split())
         send(shop, "shop.ask", host, 2 * int(flag[1]))
         wait_until(lambda: service.peak == int(flag[1]), 60.0, state=lambda: service.peak)
+
+
+def test_more_slots_for_a_green_task_come_with_the_children_that_the_others_have_now(shop):
+    with Service(seconds=1).running() as host:
+        worker = start(shop, **{"task shop.ask": {"isolation": "green"}})
+        send(shop, "shop.ask", host, 100 * CORES)
+        _, fix = warning(worker)
+    assert re.search(rf"restart the worker with -c \d+ --children {CORES}\.", fix)
 
 
 def test_tasks_that_share_the_default_children_get_the_gain_that_the_warning_names(shop):
@@ -166,9 +178,10 @@ def test_tasks_that_share_the_default_children_get_the_gain_that_the_warning_nam
         send_both(host)
         text, fix = warning(worker)
         gain = int(re.search(r"up to (\d+) times as fast", text)[1])
+        assert fix.startswith(f"if your services take {gain * CORES} calls at once, and the machine has the memory")
         assert service.peak == CORES
 
-        restart(shop, worker, service, "--isolation", "process", *re.search(r"--children \d+$", fix)[0].split())
+        restart(shop, worker, service, "--isolation", "process", *re.search(r"--children \d+", fix)[0].split())
         send_both(host)
         wait_until(lambda: service.peak == gain * CORES, 60.0, state=lambda: service.peak)
 
@@ -191,56 +204,6 @@ def test_a_backlog_that_no_default_holds_is_no_finding(shop, task, arguments, se
         assert worker.output.count(" succeeded in ") < 150 * CORES, "there is still a backlog"
         assert inspect(shop).vitals()["holds"] == []
     assert HOLD not in worker.output
-
-
-def test_the_mail_limit_is_named_and_its_section_works_for_any_name(shop):
-    service = Service(seconds=0.5, is_mail=True)
-    automatic = "--thread-safe", "-c", "auto"
-    with service.running() as host:
-        worker = start(shop, *automatic)
-        send(shop, EMAIL, host, 1_000)
-        wait_until(lambda: service.calls > 30, 60.0)
-        report = shop.run_with_workers("doctor", "--timeout", "3s", "--write", "next.ini").stdout
-        assert f"concurrency = auto lets {CORES} connect to {host}" in " ".join(report.split())
-        assert "everything is a comment" in report
-        assert service.peak <= CORES
-
-        written = (shop.scene.folder / "next.ini").read_text()
-        count = int(re.search(r"^# max_running = (\d+)$", written, re.MULTILINE)[1])
-        (shop.scene.folder / "next.ini").write_text(re.sub(r"(?m)^# (?=\[limit |\w+ = \S+$)", "", written))
-        restart(shop, worker, service, *automatic, "-C", "next.ini")
-        send(shop, EMAIL, host, 1_000)
-        wait_until(lambda: service.peak == count, 60.0, state=lambda: service.peak)
-
-        send(shop, "Send Email [eu] digest", "127.0.0.1:1", 1)
-        assert inspect(shop).deployment_facts()["tasks"]["Send Email [eu] digest"]["sections"]["limit"] is None
-        for command in "pause_task", "resume_task":
-            done = shop.run("control", command, EMAIL, "--timeout", "10s")
-            assert done.returncode == 0, done.stdout + done.stderr
-
-
-def test_the_mail_limit_is_named_before_the_concurrency_becomes_automatic(shop):
-    service = Service(seconds=0.2, is_mail=True)
-    with service.running() as host:
-        start(shop, "-c", "2")
-        send(shop, EMAIL, host, 60)
-        wait_until(lambda: service.calls >= 40, 90.0)
-        report = shop.run_with_workers("doctor", "--timeout", "3s", "--write", "next.ini").stdout
-    sentences = " ".join(report.split())
-    assert f"but without a max_running, concurrency = auto lets 2 connect to {host}" in sentences
-    assert "At present, a worker process runs at most 2 tasks at once." in sentences
-    assert "Each worker runs only 2 at once" in (shop.scene.folder / "next.ini").read_text()
-
-
-def test_a_brief_lock_before_a_slow_mail_does_not_limit_the_task_to_one_run(shop):
-    service = Service(seconds=0.2, is_mail=True)
-    with service.running() as host:
-        start(shop)
-        send(shop, "shop.count_and_mail", host, 40)
-        wait_until(lambda: service.calls >= 30, 90.0)
-        report = doctor(shop)
-    assert report["tasks"]["shop.count_and_mail"]["locks"]
-    assert not [each for each in report["findings"] if each["check"] == "locks"]
 
 
 def test_the_dashboard_shows_the_hold_and_agrees_with_the_banner(shop, request):

@@ -50,7 +50,7 @@ def test_run_is_logged_before_it_ends(isolation, tmp_path, client):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("isolation", ["auto", "process"])
+@pytest.mark.parametrize("isolation", ["green", "process"])
 def test_task_with_checkpoints_is_not_said_to_start_over(isolation, tmp_path):
     ini = {"worker": {"shutdown_timeout": "0.5s"}, "task": {"isolation": isolation}}
     with Worker(tmp_path, app="shop", ini=ini, files={"shop.py": load_program("long_runs/checkpointed")}) as worker:

@@ -1,6 +1,5 @@
 """``doctor`` reports each kind of lost work, and the file and the command of ``--write`` cure it."""
 
-import configparser
 import json
 import re
 import shlex
@@ -13,14 +12,13 @@ import pytest
 from benchmarks.services import Service
 from greenworker.base.resources import cpu_count
 from greenworker.control.diagnosis.vitals import NodeVitals, TaskVitals
+from tests.support.execution.advice import sections_of, switched_on
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.redis_server import RedisServer
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
-
-ONE_AT_A_TIME = {"shared": "yes", "max_running": "1", "running_scope": "cluster", "rate_limit": "0/s"}
 
 
 @pytest.fixture
@@ -59,15 +57,15 @@ def warnings(report, check="losses"):
 
 
 def written(shop):
-    parser = configparser.ConfigParser()
-    parser.read(shop.scene.folder / "next.ini")
-    return {name: dict(parser[name]) for name in parser.sections()}
+    """Return what the doctor's file sets once its owner has switched on every line."""
+    file = shop.scene.folder / "next.ini"
+    return sections_of(switched_on(file.read_text())) if file.exists() else {}
 
 
 def test_one_restart_with_the_written_file_ends_the_losses(shop):
     service = Service(seconds=0.2, capacity=3)
     with service.running() as host:
-        traffic = [("purge",)] * 12 + [("reindex",), ("unindex",)] * 8 + [("deliver", host)] * 12
+        traffic = [("purge",)] * 12 + [("deliver", host)] * 12
         worker = start(shop, "-c", "6", "-P", "gevent")
         # A single burst of refusals might be an outage. It takes a second round to end the first burst, and a third to
         # begin another. On a busy machine, a round's calls can be too far apart to be refused.
@@ -78,11 +76,9 @@ def test_one_restart_with_the_written_file_ends_the_losses(shop):
             if len(refused) > 3:
                 break
         report = doctor(shop, "--write", "next.ini")
-        assert "LockError" in warnings(report)
         assert report["tasks"]["shop.deliver"]["caught"] == service.refused > 0
         sections = written(shop)
-        assert sections["worker"]["min_concurrency"] == "6"
-        assert sections["limit shop.*index"] == ONE_AT_A_TIME
+        assert int(sections["worker"]["concurrency"]) > 6
         assert 1 <= int(sections[f"host {host}"]["max_running"]) <= service.capacity
 
         again = shop.run("doctor", "--timeout", "3s", "--write", "worker.ini")
@@ -90,6 +86,8 @@ def test_one_restart_with_the_written_file_ends_the_losses(shop):
         assert "doctor" not in (shop.scene.folder / "worker.ini").read_text()
 
         worker.stop()
+        file = shop.scene.folder / "next.ini"
+        file.write_text(switched_on(file.read_text()))
         (command,) = map(shlex.split, report["commands"])
         assert command[:2] == ["greenworker", "worker"]
         assert "-c" not in command
@@ -109,7 +107,7 @@ def test_failed_and_caught_errors_are_counted_and_advised_commands_run(shop, iso
         ("shop.catches", "2 of 2"),
         ("shop.divide", "2 of 4"),
     ]
-    assert report["tasks"]["shop.divide"]["tally"]["bad"]["all"] == 2
+    assert report["tasks"]["shop.divide"]["tally"]["bad_runs"] == 2
     assert report["tasks"]["shop.catches"]["suits"] == "unknown"
 
     shop.environ["COLUMNS"] = "100"
@@ -122,24 +120,11 @@ def test_failed_and_caught_errors_are_counted_and_advised_commands_run(shop, iso
     assert "FAILURE" in done.stdout
 
 
-def test_failures_above_the_baseline_get_a_limit(shop):
-    start(shop, "--min-concurrency", "2", "-P", "gevent")
-    for _ in range(15):
-        run_all(shop, ("crowds",), ("crowds",))
-    for _ in range(3):  # a single burst of failures might be an outage
-        run_all(shop, *[("crowds",)] * 10)
-        for _ in range(10):
-            run_all(shop, ("crowds",), ("crowds",))
-    found = warnings(doctor(shop, "--write", "next.ini"))
-    assert re.search(r"at raised concurrency and 0 of \d+ runs at the baseline concurrency \(OverflowError\)", found)
-    assert written(shop)["limit shop.crowds"]["max_running"] == "2"
-
-
 @pytest.mark.parametrize("task", ["deliver", "deliver_or_raise"])
 def test_one_outage_gets_no_limit(shop, task):
     service = Service(seconds=0.5, outage=(8, 10))
     with service.running() as host:
-        start(shop, "--thread-safe", "-c", "auto")
+        start(shop, "--thread-safe", "-c", "40")
         for _ in range(4):
             run_all(shop, (task, host), (task, host))
         while not service.refused:
@@ -149,7 +134,7 @@ def test_one_outage_gets_no_limit(shop, task):
     report = doctor(shop, "--write", "next.ini")
     assert f"shop.{task}" in warnings(report)
     assert "max_running" not in warnings(report) + warnings(report, "refusals")
-    assert not [name for name in written(shop) if name.startswith("limit")]
+    assert not [name for name in written(shop) if name.startswith("host")]
 
 
 def test_refusals_that_do_not_depend_on_the_load_get_no_limit(shop):
@@ -159,8 +144,8 @@ def test_refusals_that_do_not_depend_on_the_load_get_no_limit(shop):
         run_all(shop, *[("deliver", host)] * 120)
     report = doctor(shop, "--write", "next.ini")
     assert report["tasks"]["shop.deliver"]["caught"] == service.refused > 0
-    assert not [name for name in written(shop) if name.startswith("limit")]
-    assert "# [task shop.deliver]" in (shop.scene.folder / "next.ini").read_text(), "it says why it sets no isolation"
+    assert not [name for name in written(shop) if name.startswith("host")]
+    assert "runs have gone wrong" in (shop.scene.folder / "next.ini").read_text().replace("\n# ", " ")
 
 
 def test_a_misspelled_section_is_reported(shop):
@@ -170,35 +155,19 @@ def test_a_misspelled_section_is_reported(shop):
     assert warning in warnings(doctor(shop, "-C", "worker.ini"), "settings")
 
 
-def test_a_gevent_project_hears_of_sharing_and_keeps_its_cache_in_the_worker(shop):
-    worker = start(shop, "-c", "4", "-P", "gevent", **{"task shop.*": {"time_limit": "1m"}})
+def test_a_gevent_project_hears_of_an_error_that_shows_sharing(shop):
+    start(shop, "-c", "4", "-P", "gevent", **{"task shop.*": {"time_limit": "1m"}})
     run_all(shop, *[("reads",)] * 4)
-    run_all(shop, ("load_prices",))
-    worker.wait_for_line("changes shop.prices, which shop.quote uses, so keep it in the worker")
     report = doctor(shop, "--write", "next.ini")
-    assert "keep it in the worker" in warnings(report, "blocking")
     assert re.search(r"ConcurrentObjectUseError.*\n\[task shop.reads\]\nisolation = process", warnings(report))
     assert written(shop)["task shop.reads"] == {"isolation": "process", "time_limit": "1m"}
 
 
-def test_a_lock_gets_its_limit_before_any_run_has_given_up(shop):
-    shop.environ["LOCK_WAIT"] = "5"
-    start(shop, "-c", "2")
-    for name in ["reindex", "unindex"] * 8:
-        run_all(shop, (name,))
-    run_all(shop, *[("purge",)] * 30)
-    report = shop.run_with_workers("doctor", "--timeout", "3s", "--write", "next.ini").stdout
-    assert re.match(r"1 busy task name.*\n  shop.purge: about \d", report)
-    assert written(shop)["limit shop.*index"] == ONE_AT_A_TIME
-    assert written(shop)["task shop.purge"] == {"isolation": "green"}
-
-
-def test_a_lock_that_runs_are_meant_to_skip_gets_no_limit(shop):
-    start(shop, "-c", "2")
-    for _ in range(12):
-        run_all(shop, ("reindex",))
+def test_runs_that_give_up_at_a_lock_get_advice_but_no_limit(shop):
+    start(shop, "-c", "6", "-P", "gevent")
+    run_all(shop, *[("reindex",), ("unindex",)] * 8)
     report = doctor(shop)
-    assert report["tasks"]["shop.reindex"]["is_mostly_locked"]
+    assert re.search(r"\(LockError\): .*give the lock a longer timeout", warnings(report))
     assert not [each for each in report["findings"] if each["sections"]]
 
 
@@ -210,7 +179,7 @@ def test_a_memory_budget_with_room_for_too_few_children_is_reported(shop):
     )
 
 
-@pytest.mark.parametrize("isolation", ["auto", "green"])
+@pytest.mark.parametrize("isolation", ["process", "green"])
 def test_a_receiver_that_fails_in_every_run_is_reported(shop, isolation):
     start(shop, "--isolation", isolation)
     run_all(shop, *[("audited",)] * 12)

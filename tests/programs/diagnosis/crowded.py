@@ -54,13 +54,24 @@ def render():
 
 @app.task
 def stalls():
-    work(2.5)
+    work(1.5)
 
 
 @app.task
 def mostly_waits():
-    time.sleep(3)
-    work(0.06)
+    time.sleep(2)
+    work(0.2)
+
+
+@functools.cache
+def load_model():
+    work(2.5)
+
+
+@app.task
+def warms_up():
+    load_model()
+    time.sleep(0.1)
 
 
 @app.task

@@ -15,7 +15,6 @@ store = redis.Redis.from_url(os.environ["BROKER"])
 logger = logging.getLogger(__name__)
 connection, _silent_peer = socket.socketpair()
 connection.settimeout(0.3)
-prices = {}
 
 
 @app.task
@@ -25,7 +24,7 @@ def purge():
 
 def update_index(task):
     try:
-        with store.lock("index", timeout=15, sleep=0.01, blocking_timeout=float(os.environ.get("LOCK_WAIT", "0.05"))):
+        with store.lock("index", timeout=15, sleep=0.01, blocking_timeout=0.05):
             time.sleep(0.1)
     except redis.exceptions.LockError as exc:
         raise task.retry(countdown=3600, exc=exc) from exc
@@ -75,15 +74,6 @@ def expects():
 
 
 @app.task
-def crowds():
-    others = store.incr("running") - 1
-    time.sleep(0.1)
-    store.decr("running")
-    if others >= 2:
-        raise OverflowError
-
-
-@app.task
 def reads():
     try:
         connection.recv(1)
@@ -91,18 +81,6 @@ def reads():
         pass
     except Exception:
         logger.exception("Gave up")
-
-
-@app.task
-def load_prices():
-    until = time.monotonic() + 2.5
-    while time.monotonic() < until:
-        prices["tea"] = 3
-
-
-@app.task
-def quote():
-    return prices["tea"]
 
 
 @app.task

@@ -6,9 +6,6 @@ import time
 from functools import partial
 from types import SimpleNamespace
 
-from greenworker.execution.auto_concurrency.policy import ConcurrencyPolicy
-from greenworker.execution.scheduling.gates.concurrency import ConcurrencyGate
-
 from greenworker.base.current import CURRENT
 from greenworker.execution.scheduling import pacer
 from greenworker.execution.scheduling.gates import database
@@ -33,7 +30,6 @@ SPIN_STEP = {"gevent": 0.0001, "eventlet": 0.001}[POOL]
 class Task:
     run = stopping = line = None
     number = 0
-    subprocesses = ()
     returned = False
 
     def __init__(self, name, label, body, now, priority, queue):
@@ -45,15 +41,14 @@ class Task:
 class Bench:
     """It also stands in for Django's pool."""
 
-    def __init__(self, size=1_000, floor=None, takes_turns=True):
+    def __init__(self, size=1_000, takes_turns=True):
         self.clock, self.gate, self.started = FakeClock(), Gate(), []
         self.timer = FakeTimer(self.clock)
         self.pending_acks, self.free, self.is_waited_for, self.overflow = 0, 20, False, True
         runner = get_backend(POOL).make_runner()
         self.pool = SlotPool(runner, size, CAPABILITIES[POOL])
         self.pool.start()
-        policy = ConcurrencyPolicy(floor=floor, memory_budget=1 << 30, log=print)
-        self.statistics = Statistics(policy, lambda: 1 << 20, self.clock, size, is_green=True)
+        self.statistics = Statistics(self.clock, is_green=True)
         self.database = database.DatabaseGate(
             self.statistics, self.clock, lambda: self.scheduler.wake(), takes_turns=takes_turns
         )
@@ -68,10 +63,7 @@ class Bench:
         self.scheduler = Scheduler(
             pool=self.pool,
             perform=self.perform,
-            gates=[
-                ConcurrencyGate(self.statistics, lambda: [run.subject for run in self.pool.runs()], None),
-                self.database,
-            ],
+            gates=[self.database],
             statistics=self.statistics,
             order=QueueOrder(),
             make_pacer=partial(
@@ -212,26 +204,8 @@ def coroutines_do_not_pile_up_on_the_shared_loop():
     bench.finish()
 
 
-def other_names_pass_one_at_its_limit():
-    bench = Bench(size=100, floor=2)
-    bench.submit("a", 200)
-    bench.submit("b")
-    wait_until(lambda: "b0" in bench.started)
-    assert (bench.settle(), bench.statistics.limits()["a"]["waiting"]) == (3, 198)
-    for running in 4, 8, 16, 32, 64, 95:
-        bench.clock.advance(30)
-        bench.advance(pacer.CHECK_INTERVAL)
-        # The scheduler counts a task before its slot begins it, but only one that has begun earns the next step.
-        wait_until(lambda running=running: bench.gate.inside == running + 1, state=bench.statistics.limits)  # with b0
-        assert bench.statistics.limits()["a"]["running"] == running
-    bench.submit("c")
-    wait_until(lambda: "c0" in bench.started)
-    bench.finish()
-    assert [label for label in bench.started if label[0] == "a"] == [f"a{number}" for number in range(200)]
-
-
-def urgent_jobs_pass_those_that_wait_for_a_limit():
-    bench = Bench(floor=1)
+def urgent_jobs_pass_those_that_wait_for_a_slot():
+    bench = Bench(size=1)
     bench.submit("a", 100)
     assert bench.settle() == 1
     bench.submit("a", priority=9)[0].label = "priority"
@@ -269,7 +243,7 @@ def a_prefork_sized_concurrency_takes_no_turns_in_the_database():
 
 
 def unstarted_tasks_can_be_removed_and_do_not_start_in_a_draining_pool():
-    bench = Bench(floor=1)
+    bench = Bench(size=1)
     tasks = bench.submit("a", 4)
     assert bench.settle() == 1
     assert [bench.scheduler.remove(task) for task in tasks[:2]] == [False, True]

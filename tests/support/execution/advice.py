@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import configparser
 import json
+import re
 from typing import Any
 from unittest import mock
 
@@ -30,6 +31,11 @@ def proposal(scene: Scene) -> str:
     file.unlink(missing_ok=True)
     doctor(scene, "--write", str(file))
     return file.read_text() if file.exists() else ""
+
+
+def switched_on(text: str) -> str:
+    """Return the doctor's file as its owner leaves it after vouching for every line."""
+    return re.sub(r"(?m)^#(?=\w)", "", text)
 
 
 def sections_of(text: str) -> dict[str, dict[str, str]]:

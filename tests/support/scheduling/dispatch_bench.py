@@ -9,7 +9,6 @@ from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
 
-
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.limits.rate_limits import RateLimits
 from greenworker.broker.limits.store import SideQueue

@@ -292,7 +292,6 @@ class Worker:
     ``weight`` is that of the queue ``urgent``.
     """
 
-
     def __init__(
         self,
         world: World,
@@ -362,7 +361,6 @@ class Worker:
         self.pacing = Pacing(self._make_parts(), self, self.prefetch, SimpleNamespace(names=QUEUES))
         self.pacing.begin()
         self.source = Source(world, self, self.prefetch.begin())
-
 
     def _make_parts(self) -> SimpleNamespace:
         settings = SimpleNamespace(
@@ -479,7 +477,6 @@ class Worker:
 
     def divert(self, request: Request, answer) -> None:
         self.dispatcher.divert(request, answer)
-
 
     def wake(self) -> None:
         self.scheduler.wake()

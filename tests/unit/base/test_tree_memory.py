@@ -1,12 +1,11 @@
 """What counts against the memory budget, and its default."""
 
-import os
 import subprocess
 import sys
 
 import pytest
 
-from greenworker.base.resources import default_memory_budget, limited_cgroup_statistics
+from greenworker.base.resources import default_memory_budget
 from greenworker.base.tree_memory import TreeMemory
 from tests.support.programs import load_program
 
@@ -25,12 +24,3 @@ def test_default_budget(tmp_path, limit, budget):
     (tmp_path / "memory.max").write_text(f"{limit}\n")
     (tmp_path / "meminfo").write_text("MemFree: 1 kB\nMemAvailable: 2097152 kB\n")
     assert default_memory_budget(tmp_path / "groups", tmp_path, tmp_path / "meminfo") == budget
-
-
-@pytest.mark.parametrize(("high", "gibibytes"), [(512 << 20, 64), ("max", 0)])
-def test_files_in_tmpfs_count_within_a_limit(tmp_path, high, gibibytes):
-    (tmp_path / "groups").write_text("0::/\n")
-    (tmp_path / "memory.high").write_text(f"{high}\n")
-    (tmp_path / "memory.stat").write_text(f"file {99 << 30}\nshmem {64 << 30}\n")
-    memory = TreeMemory(os.getpid(), limited_cgroup_statistics(tmp_path / "groups", tmp_path))
-    assert round((memory.measure() - TreeMemory(os.getpid()).measure()) / (1 << 30)) == gibibytes

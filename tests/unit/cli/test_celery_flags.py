@@ -10,6 +10,7 @@ import celery.bin.celery
 import celery.bin.worker
 import pytest
 
+from greenworker.base.resources import cpu_count
 from greenworker.cli.celery_flags import ignored_flags
 from greenworker.cli.commands import worker as worker_command
 from greenworker.cli.main import parse
@@ -49,7 +50,7 @@ def test_config_flags_name_an_ini_file_unlike_in_celery(flag: str, tmp_path: Pat
 @pytest.mark.parametrize(
     ("arguments", "section", "key", "value"),
     [
-        (["-c", "auto"], "worker", "concurrency", 1_000),
+        (["-c", "auto"], "worker", "concurrency", cpu_count()),
         (["--autoscale=10,3"], "worker", "autoscale", SlotRange(10, 3)),
         (["--autoscale=3,10"], "worker", "autoscale", SlotRange(10, 3)),
         (["--autoscale=10,0"], "worker", "autoscale", SlotRange(10, 1)),

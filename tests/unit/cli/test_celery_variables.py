@@ -41,7 +41,7 @@ def test_a_switch_is_on_for_the_words_that_click_takes() -> None:
 
 
 def test_flags_files_and_our_variables_override_them(tmp_path) -> None:
-    (tmp_path / "shop.ini").write_text("[worker]\nconcurrency = auto\n")
+    (tmp_path / "shop.ini").write_text("[worker]\nconcurrency = 50\n")
     given = ["worker", "-C", str(tmp_path / "shop.ini"), "-Q", "mail"]
     theirs = {"CONCURRENCY": "4", "QUEUES": "other", "LOGLEVEL": "info", "TIME_LIMIT": "30"}
     environ = {f"CELERY_WORKER_{name}": value for name, value in theirs.items()} | {"GREENWORKER_LOG_LEVEL": "error"}

@@ -52,7 +52,7 @@ def test_short_help_has_twenty_of_the_real_options(capsys: pytest.CaptureFixture
     assert set(", ".join(shown["--help"]).split(", ")) < set(", ".join(shown["--help-all"]).split(", "))
 
 
-@pytest.mark.parametrize(("isolation", "warns"), [("process", True), ("auto", False)])
+@pytest.mark.parametrize(("isolation", "warns"), [("process", True), ("green", False)])
 def test_thread_safe_with_isolation_process_is_a_warning(capsys, isolation, warns):
     assert run(["check-config", "--thread-safe", "--isolation", isolation]) == 0
     assert ("--thread-safe ([task] thread_safe) has no effect" in "".join(capsys.readouterr())) == warns

@@ -132,14 +132,6 @@ def test_a_pacer_that_pulls_fills_a_large_pool_quickly(late: bool) -> None:
     assert worker.running == 10_000
 
 
-def test_a_cautious_pacer_takes_more_only_as_tasks_finish() -> None:
-    pacer = Pacer(1_000, is_cautious=True)
-    pacer.update(0, Load(1_000, running=2, waiting=6, started=2), 2_000)
-    assert pacer.count == 8
-    pacer.update(1, Load(1_000, running=2, waiting=6, started=102, finished=100), 2_000)
-    assert pacer.count == 150
-
-
 def test_without_look_ahead_prefetch_covers_only_the_slots() -> None:
     pacer = Pacer(4, looks_ahead=False)
     for second in range(20):

@@ -27,7 +27,7 @@ def baseline(flags: dict[str, str], **project: Any) -> Baseline:
     [
         ({}, "prefork", CORES, CORES),
         ({"concurrency": "8"}, "prefork", 8, 8),
-        ({"min_concurrency": "8"}, "prefork", 8, 8),
+        ({"concurrency": "500", "children": "32"}, "prefork", 32, 32),
         ({"concurrency": "500"}, "prefork", CORES, CORES),
         ({"concurrency": "500", "pool": "gevent"}, "gevent", 500, 1),
         ({"concurrency": "70", "pool": "threads"}, "threads", 70, 1),

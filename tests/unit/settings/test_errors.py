@@ -86,15 +86,15 @@ def problems(
         ),
         (
             "[worker]\nconcurrency = many",
-            "shop.ini:2: bad value 'many' for [worker] concurrency: expected an integer from 1 to 1000000, or auto",
+            "shop.ini:2: bad value 'many' for [worker] concurrency: expected an integer from 1 to 1000000",
         ),
         (
             "[worker]\nconcurrency = 0",
-            "shop.ini:2: bad value '0' for [worker] concurrency: expected an integer from 1 to 1000000, or auto",
+            "shop.ini:2: bad value '0' for [worker] concurrency: expected an integer from 1 to 1000000",
         ),
         (
             "[worker]\nconcurrency =",
-            "shop.ini:2: bad value '' for [worker] concurrency: expected an integer from 1 to 1000000, or auto",
+            "shop.ini:2: bad value '' for [worker] concurrency: expected an integer from 1 to 1000000",
         ),
         (
             "[worker]\npool = gevnt",

@@ -285,7 +285,7 @@ def test_each_error_names_setting_expected_value_and_fix() -> None:
     with pytest.raises(SettingsError) as caught:
         merged(project(**wrong))
     assert {problem.partition(" ")[0] for problem in caught.value.problems} == set(wrong)
-    text = "worker_concurrency of the Celery project: expected an integer from 1 to 1000000, or auto; got 'many'. Fix"
+    text = "worker_concurrency of the Celery project: expected an integer from 1 to 1000000; got 'many'. Fix"
     assert any(problem.startswith(text) for problem in caught.value.problems)
 
 
@@ -320,8 +320,6 @@ def test_startup_notes_report_implicit_defaults_and_ignored_settings() -> None:
     app = project(worker_pool="eventlet", worker_pool_restarts=True, worker_lost_wait=10.0)
     app.task(name="proj.add", shared=False)(work)
     early, idle = startup_notes(merged(app), app)
-    assert not merged(app).worker.has_auto_concurrency
-    assert not merged(project(worker_concurrency=1000)).worker.has_auto_concurrency
     assert early.startswith("Tasks are acknowledged when they start") and "task_acks_late = True" in early
     assert merged(app).worker.pool == "eventlet"
     assert idle.startswith("These Celery settings have no effect: worker_pool_restarts (")
@@ -345,21 +343,17 @@ def test_startup_note_names_the_keys_that_celerys_senders_do_not_read(tmp_path: 
     assert note.endswith("delay() or apply_async() sends: [route mail.*], [limit a] unique")
 
 
-def test_project_sees_a_number_for_the_operators_automatic_concurrency() -> None:
+def test_project_sees_a_number_for_the_flag_auto() -> None:
     """Projects size their pools by it."""
     app = project()
-    apply_overrides(merged(app, environ={"GREENWORKER_WORKER_CONCURRENCY": "auto"}), app)
-    assert app.conf.worker_concurrency == 1000
+    apply_overrides(load_settings(overrides={("worker", "concurrency"): "auto"}, environ={}), app)
+    assert app.conf.worker_concurrency == cpu_count()
 
 
-@pytest.mark.parametrize(
-    ("concurrency", "acks_late", "has_note"), [("auto", False, True), ("auto", True, False), ("4", False, False)]
-)
-def test_cold_shutdowns_with_automatic_concurrency_get_a_note(concurrency, acks_late, has_note, monkeypatch) -> None:
-    monkeypatch.setenv("REMAP_SIGTERM", "SIGQUIT")
-    app = project(task_acks_late=acks_late)
-    settings = merged(app, environ={"GREENWORKER_WORKER_CONCURRENCY": concurrency})
-    assert any("each deploy loses" in note for note in startup_notes(settings, app)) == has_note
+@pytest.mark.parametrize(("pool", "has_note"), [("gevent", True), ("prefork", False)])
+def test_auto_gets_a_note_in_a_pool_that_could_run_far_more(pool: str, has_note: bool) -> None:
+    app = project(worker_pool=pool, worker_concurrency="auto")
+    assert any("only one task per core" in note for note in startup_notes(merged(app), app)) == has_note
 
 
 def test_no_startup_notes_when_settings_are_explicit() -> None:

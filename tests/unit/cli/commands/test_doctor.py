@@ -14,7 +14,7 @@ from greenworker.control.diagnosis.model import Deployment, Queue
 from greenworker.control.diagnosis.queues import check_consumers
 from greenworker.control.diagnosis.tasks import summarize_tasks
 from greenworker.errors import BrokerError
-from tests.support.diagnosis import summary, with_facts
+from tests.support.diagnosis import with_facts
 from tests.support.servers.rabbitmq import free_port
 
 
@@ -59,32 +59,9 @@ def test_a_shortened_table_says_so(capsys, count):
 
 
 def test_the_names_that_no_worker_reports_are_counted(capsys):
-    text = printed_tasks(capsys, tasks={f"task{number}": {"watched_runs": 0} for number in range(500)}, task_count=2000)
+    text = printed_tasks(capsys, tasks={f"task{number}": {} for number in range(500)}, task_count=2000)
     assert "The project has 2,000 task names, but a worker reports only its 500 busiest" in text
     assert "has all" not in text
-
-
-def test_only_a_task_that_would_be_examined_is_listed_as_not_run_yet(capsys):
-    tasks = {"unwatched": {}, "new": {"watched_runs": 0}}
-    assert printed_tasks(capsys, tasks=tasks) == "Not run yet, so not checked for shared state: new"
-
-
-@pytest.mark.parametrize(
-    ("facts", "per_core"),
-    [({}, 3), ({"computes": True}, None), ({"obstacles": ["it forks"]}, None), ({"has_own_isolation": True}, None)],
-)
-def test_no_gain_is_promised_for_a_task_that_belongs_in_children(facts, per_core):
-    task = {"isolation": "process", "in_children": True, "runs": 100, "runtime": 0.3, "typical_run": [0.1, 0.2]}
-    assert summary(task | {"computes": False} | facts, {"runs": 100, "seconds": 30.0, "cpu": 10.0}).per_core == per_core
-
-
-@pytest.mark.parametrize(
-    ("in_child", "in_total"), [(0.1, 1.0), (0.01, 10.0), (0.01, None)], ids=["deploy", "imports", "no-breakdown"]
-)
-def test_examinations_and_imports_do_not_lower_the_gain(in_child, in_total):
-    costs = {"runs": 100, "seconds": 40.0} | ({"cpu": in_total} if in_total else {})
-    task = {"isolation": "green", "runs": 100, "longest_block": 0.0, "runtime": 0.4, "typical_run": [in_child, 0.3]}
-    assert summary(task, costs).per_core == 31
 
 
 def test_a_store_that_is_down_is_a_problem(embedded, capsys, monkeypatch):

@@ -3,7 +3,6 @@
 import pytest
 
 from greenworker.broker.health import ServerHealth
-from greenworker.control.diagnosis.costs import CostSummary
 from greenworker.control.diagnosis.model import Deployment
 from greenworker.control.diagnosis.processes import SupervisorStatus, check_processes
 from greenworker.control.diagnosis.rules import check_deployment
@@ -77,11 +76,6 @@ def test_a_process_that_starts_or_retires_beside_a_consumer_is_no_problem(state,
     assert len(texts(check_processes(read(SupervisorStatus, {"why": why, "processes": [process]})))) == count
 
 
-@pytest.mark.parametrize(("core", "expected"), [(5.0, True), (0.0, False)])
-def test_waits_for_a_core_do_not_make_a_task_one_that_waits(core, expected):
-    assert CostSummary(runs=9, seconds=10.0, parts={"cpu": 2.0, "loop": 2.0, "core": core}).computes is expected
-
-
 def test_a_task_in_children_is_not_blamed_for_the_event_loop():
     costs = {"crop": {"runs": 9, "seconds": 9, "loop": 7, "cpu": 1}, "render": {"runs": 9, "seconds": 9, "cpu": 9}}
     crop, _ = summarize_tasks(
@@ -91,13 +85,14 @@ def test_a_task_in_children_is_not_blamed_for_the_event_loop():
 
 
 @pytest.mark.parametrize(("failed", "expected"), [(8, "green"), (9, "unknown")])
-def test_runs_that_have_all_failed_do_not_show_that_a_task_is_clean(failed, expected):
-    task = {**TASK, "isolation": "process", "in_children": True, "typical_run": [0.1, 0.9], "computes": False}
-    task |= {"is_examined": True, "watched_runs": 9}
+def test_runs_that_have_all_failed_do_not_show_that_a_task_waits(failed, expected):
+    task = {**TASK, "isolation": "process", "in_children": True, "typical_run": [0.1, 0.9]}
     assert summary(task, {"runs": 9, "failed": failed}).suits == expected
 
 
 def test_a_reply_may_lack_fields_and_have_unknown_ones():
-    found = with_facts({"tasks": {"a": {"runs": 3, "locks": None, "from a later release": 1}}, "setup": {"cores": 8}})
+    found = with_facts(
+        {"tasks": {"a": {"runs": 3, "sections": None, "from a later release": 1}}, "setup": {"cores": 8}}
+    )
     (node,) = found.facts.values()
-    assert (node.tasks["a"].runs, node.tasks["a"].locks, node.setup.cores, node.failures) == (3, (), 8, ())
+    assert (node.tasks["a"].runs, node.tasks["a"].sections, node.setup.cores, node.failures) == (3, {}, 8, ())

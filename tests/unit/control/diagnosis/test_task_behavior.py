@@ -1,59 +1,115 @@
 """How ``doctor`` says that a task behaves, and which isolation suits it."""
 
+from types import SimpleNamespace
+
 import pytest
 
-from greenworker.control.checkup import _blocks_heavily
-from greenworker.control.diagnosis.facts import TaskFacts
+from greenworker.control.checkup import typical_green_run
+from greenworker.control.diagnosis.costs import CostSummary
 from greenworker.control.diagnosis.tasks import summarize_tasks
-from greenworker.control.diagnosis.workers import check_blocking, check_isolation
+from greenworker.control.diagnosis.workers import check_blocking
+from greenworker.execution.isolation.children.channel import Usage
+from greenworker.execution.isolation.children.measures import ChildMeasures
+from greenworker.execution.isolation.children.process import ChildProcess
+from greenworker.execution.run_times import RunTimes
 from tests.support.diagnosis import summary, with_facts
 
-GREEN = {"isolation": "green", "runs": 9, "longest_block": 0.0, "runtime": 1.0, "is_short": False}
-IN_CHILD = GREEN | {"isolation": "process", "in_children": True, "typical_run": [0.1, 0.9], "computes": False}
-EXAMINED = IN_CHILD | {"watched_runs": 5, "is_examined": True}
+GREEN = {"isolation": "green", "runs": 9, "longest_block": 0.0, "typical_run": [0.1, 0.9, True]}
+IN_CHILD = GREEN | {"isolation": "process", "in_children": True}
+COMPUTING = {"typical_run": [3.0, 0.0, True]}
+
+
+def in_children(runs, children=1):
+    """Return the facts about runs in children. Each is its seconds of CPU time, of waiting, and without a core."""
+    measures = ChildMeasures()
+    pool = [ChildProcess.__new__(ChildProcess) for _ in range(children)]
+    for child in pool:
+        child.names, child.retired = set(), False
+    for number, (cpu, waited, core) in enumerate(runs):
+        child = pool[number % children]
+        child.usage = Usage(cpu + waited + core, cpu, core)
+        measures.after_run(SimpleNamespace(name="a", child=child), None)
+    return IN_CHILD | {"runs": len(runs), "typical_run": measures.typical("a")}
+
+
+def in_green_threads(runs, *, has_cpu_time=True):
+    """Like ``in_children``. Each run computes in one piece, so that the watchdog sees it as a block."""
+    blocks = RunTimes()
+    for cpu, _, _ in runs:
+        blocks.add(cpu, 0.0)
+    parts = {"cpu": blocks.busy if has_cpu_time else None, "core": sum(core for _, _, core in runs)}
+    costs = CostSummary(runs=len(runs), seconds=sum(map(sum, runs)), parts=parts)
+    block = {"longest_block": blocks.longest, "has_long_block": blocks.longest >= 2, "blocks_at": "shop.py:7"}
+    return GREEN | block | {"runs": len(runs), "typical_run": typical_green_run(costs, blocks)}
+
+
+def blocking_advice(task):
+    return "".join(each.fix for each in check_blocking(with_facts({"tasks": {"a": task}})))
 
 
 @pytest.mark.parametrize(
-    ("runs", "longest", "total", "behavior"),
+    ("runs", "suits"),
     [
-        (1, 0.5, 0.5, "rarely blocks"),
-        (1000, 0.2, 2.0, "rarely blocks"),
-        (2, 0.2, 0.4, "blocks"),
-        (1, 3.0, 3.0, "blocks"),
+        pytest.param([(0.2, 2.0, 0.0)] * 12, "green", id="computes for a tenth"),
+        pytest.param([(9.0, 0.2, 0.0)] + [(0.005, 0.2, 0.0)] * 11, "green", id="one slow warm-up"),
+        pytest.param([(0.005, 0.2, 0.0)] * 6 + [(9.0, 0.2, 0.0)] * 1, "green", id="a late warm-up"),
+        pytest.param([(0.02, 0.2, 3.0)] * 12, "green", id="waits for a core"),
+        pytest.param([(0.002, 0.0, 0.0)] * 12, "green", id="short"),
+        pytest.param([(0.3, 0.0, 3.0)] * 12, "process", id="computes and waits for a core"),
+        pytest.param([(2.0, 60.0, 0.0)] * 12, "process", id="holds up all others for seconds"),
+        pytest.param([(0.005, 0.2, 0.0), (0.005, 0.2, 0.0), (3.0, 0.2, 0.0)] * 4, "process", id="often computes"),
+        pytest.param([(9.0, 0.2, 0.0)], "unknown", id="only a first run"),
     ],
 )
-def test_behavior(runs: int, longest: float, total: float, behavior: str) -> None:
-    task = GREEN | {"runs": runs, "longest_block": longest, "blocks_at": "shop.py:7", "has_long_block": longest == 3.0}
-    task["blocks_heavily"] = _blocks_heavily(TaskFacts(**task), total)
-    assert summary(task).behavior == behavior
+def test_one_rule_holds_in_both_places(runs, suits):
+    green = in_green_threads(runs)
+    assert (summary(in_children(runs)).suits, summary(green).suits) == (suits, suits)
+    assert ("isolation = process" in blocking_advice(green)) == (suits == "process")
+
+
+def test_a_task_near_the_border_stays_where_it_is():
+    runs = [(0.1, 0.1, 0.0)] * 12
+    assert (summary(in_children(runs)).suits, summary(in_green_threads(runs)).suits) == ("process", "green")
+
+
+def test_each_child_has_a_warm_up_of_its_own():
+    runs = [(3.0, 0.2, 0.0)] * 8 + [(0.005, 0.2, 0.0)] * 8
+    assert summary(in_children(runs[:8], children=8)).behavior == "too few runs"
+    assert summary(in_children(runs, children=8), {"runs": 16, "seconds": 27}).per_core == 41
+
+
+def test_without_its_cpu_time_only_blocks_speak_and_no_gain_is_promised():
+    waits = summary(in_green_threads([(0.03, 1.0, 0.0)] * 12, has_cpu_time=False), {"runs": 12, "seconds": 12})
+    assert (waits.behavior, waits.per_core) == ("mostly waits", None)
+    assert summary(in_green_threads([(3.0, 1.0, 0.0)] * 12, has_cpu_time=False)).behavior == "blocks"
+
+
+@pytest.mark.parametrize(
+    ("runs", "advice"),
+    [([(9.0, 0.2, 0.0)], "ask the doctor again"), ([(9.0, 0.2, 0.0), *[(0.0, 0.2, 0.0)] * 9], "usual")],
+)
+def test_a_single_long_block_is_still_reported(runs, advice):
+    assert advice in blocking_advice(in_green_threads(runs))
 
 
 @pytest.mark.parametrize(
     ("place", "advice"), [("shop.py:7", "isolation = process"), ("shop.py:7, importing litellm", "[worker] include")]
 )
 def test_the_advice_for_a_task_that_blocks_depends_on_whether_it_was_importing(place, advice):
-    task = GREEN | {"longest_block": 9.0, "blocks_at": place, "has_long_block": True, "blocks_heavily": True}
-    (finding,) = check_blocking(with_facts({"tasks": {"a": task}}))
-    assert advice in finding.fix
+    assert advice in blocking_advice(GREEN | COMPUTING | {"longest_block": 9.0, "blocks_at": place})
 
 
 @pytest.mark.parametrize(
     ("task", "expected"),
     [
-        (EXAMINED, ("mostly waits", "green")),
-        (EXAMINED | {"is_short": True}, ("short", "green")),
-        (EXAMINED | {"computes": True}, ("CPU-bound", "process")),
-        (EXAMINED | {"computes": None}, ("too few runs", "unknown")),
-        (EXAMINED | {"typical_run": None}, ("not measured", "unknown")),
-        (EXAMINED | {"is_examined": False}, ("mostly waits", "unknown")),
-        (EXAMINED | {"shares": {"client.key": False}}, ("mostly waits", "process")),
-        (EXAMINED | {"obstacles": ["it forks"]}, ("mostly waits", "process")),
-        (GREEN, ("mostly waits", "green")),
-        (GREEN | {"is_short": True}, ("short", "green")),
-        (GREEN | {"is_short": None}, ("has not blocked", "green")),
-        (GREEN | {"longest_block": None}, ("not measured", "green")),
-        (GREEN | {"shares": {"client.key": True}}, ("mostly waits", "process")),
-        (GREEN | {"shares": {"rates": False}}, ("mostly waits", "unknown")),
+        (IN_CHILD, ("mostly waits", "green")),
+        (IN_CHILD | {"has_own_isolation": True}, ("mostly waits", "process")),
+        (IN_CHILD | COMPUTING, ("CPU-bound", "process")),
+        (IN_CHILD | {"typical_run": [0.1, 0.9]}, ("mostly waits", "green")),  # as 0.12.0 reports it
+        (IN_CHILD | {"typical_run": None}, ("not measured", "unknown")),
+        (GREEN | COMPUTING, ("CPU-bound", "process")),
+        (GREEN | COMPUTING | {"longest_block": 3.0}, ("blocks", "process")),
+        (GREEN | COMPUTING | {"longest_block": None}, ("not measured", "unknown")),
         (GREEN | {"tally": {"sign": "reentrant call inside"}}, ("fails when green", "process")),
     ],
 )
@@ -67,37 +123,18 @@ def test_the_worker_measures_and_the_doctor_names_it(task, expected):
     [
         ({}, 1, ("mostly waits", "green")),
         ({}, 1000, ("CPU-bound", "process")),
-        ({"longest_block": 3.0, "blocks_heavily": True}, 1000, ("blocks", "green")),
+        (COMPUTING | {"longest_block": 3.0}, 1000, ("blocks", "green")),
     ],
 )
 def test_most_runs_decide_unless_a_node_has_seen_harm(in_worker, child_runs, expected) -> None:
-    green, child = GREEN | {"runs": 186} | in_worker, IN_CHILD | {"runs": child_runs, "computes": True}
+    green, child = GREEN | {"runs": 186} | in_worker, IN_CHILD | COMPUTING | {"runs": child_runs}
     (profile,) = summarize_tasks(with_facts({"tasks": {"a": green}}, {"tasks": {"a": child}}))
     assert (profile.behavior, profile.facts.isolation) == expected
 
 
-@pytest.mark.parametrize("finding", [{"obstacles": ["it forks"]}, {"shares": {"client.key": True}}])
-def test_what_a_node_with_few_runs_has_found_counts(finding):
-    nodes = {"tasks": {"a": EXAMINED | {"runs": 1000}}}, {"tasks": {"a": IN_CHILD | finding}}
-    (profile,) = summarize_tasks(with_facts(*nodes))
-    assert profile.suits == "process"
-
-
-def test_an_obstacle_that_two_workers_have_found_makes_one_line():
-    node = {"tasks": {"a": EXAMINED | {"obstacles": ["it forks"]}, "b": EXAMINED}}
-    (finding,) = check_isolation(with_facts(node, node))
-    assert (finding.level, finding.text) == ("ok", "a should stay in child processes: it forks")
-
-
 @pytest.mark.parametrize(
-    ("reported", "seconds", "expected"),
-    [
-        ({"longest_block": 0.2}, 30.0, ("mostly waits", 30)),
-        ({"is_short": True}, 3.0, ("mostly waits", 30)),
-        ({"is_short": True}, 0.1, ("short", None)),
-    ],
+    ("task", "per_core"),
+    [(GREEN, 10), (IN_CHILD, 10), (IN_CHILD | COMPUTING, None), (IN_CHILD | {"has_own_isolation": True}, None)],
 )
-def test_the_table_agrees_with_the_gain_that_the_report_begins_with(reported, seconds, expected):
-    task = {"isolation": "green", "runs": 100, "longest_block": 0.0, "runtime": seconds / 100, "is_short": False}
-    found = summary(task | reported, {"runs": 100, "seconds": seconds, "cpu": seconds / 30})
-    assert (found.behavior, found.per_core) == expected
+def test_a_gain_is_promised_only_for_a_task_that_suits_green_threads(task, per_core):
+    assert summary(task, {"runs": 100, "seconds": 100.0}).per_core == per_core

@@ -41,18 +41,14 @@ def places(modes, names=("shop.mail", "shop.pdf")):
     ("project", "ini", "expected"),
     [
         (None, "", "green"),
-        (None, "[task]\nisolation = auto", "green"),
         (None, "[task]\nisolation = process", "process"),
         (None, ONE_SLOT, "green"),
         ({}, "", "process"),
-        ({}, "[task]\nisolation = auto", "process"),
         ({}, "[task]\nisolation = green", "green"),
         ({}, "[worker]\nconcurrency = 1000", "process"),
-        ({}, "[worker]\nconcurrency = auto", "process"),
         ({}, "[worker]\npool = gevent", "green"),
         ({}, "[worker]\npool = threads", "green"),
         ({}, "[worker]\npool = gevent\nconcurrency = 1", "green"),
-        ({}, "[worker]\npool = gevent\n[task]\nisolation = auto", "green"),
         ({}, "[worker]\npool = gevent\n[task]\nisolation = process", "process"),
         ({"worker_pool": "eventlet"}, "", "green"),
         ({"worker_pool": "prefork"}, "", "process"),
@@ -62,7 +58,7 @@ def places(modes, names=("shop.mail", "shop.pdf")):
         ({"worker_concurrency": 1}, THREAD_SAFE, "process"),
         ({"worker_max_tasks_per_child": 1}, THREAD_SAFE, "process"),
         ({"worker_max_tasks_per_child": 2}, THREAD_SAFE, "green"),
-        ({}, f"{THREAD_SAFE}isolation = auto\n{ONE_SLOT}", "green"),
+        ({}, f"{THREAD_SAFE}isolation = green\n{ONE_SLOT}", "green"),
     ],
 )
 def test_the_default_applies_to_all_tasks_and_needs_only_one_kind_of_process(make_app, project, ini, expected):
@@ -76,13 +72,11 @@ def test_the_default_applies_to_all_tasks_and_needs_only_one_kind_of_process(mak
     ("ini", "option", "expected"),
     [
         ("", "green", "green process"),
-        ("", "auto", "process process"),
         (ONE_SLOT, "green", "green process"),
         (THREAD_SAFE, "process", "process green"),
         ("[task shop.mail]\nisolation = green", None, "green process"),
         ("[task shop.mail]\nisolation = process", "green", "process process"),
-        ("[task shop.mail]\nisolation = auto", None, "process process"),
-        ("[task]\nisolation = process\n[task shop.mail]\nisolation = auto\nthread_safe = yes", None, "green process"),
+        ("[task]\nisolation = process\n[task shop.mail]\nisolation = green", None, "green process"),
         ("[task shop.mail]\nthread_safe = yes", None, "green process"),
         ("[task shop.mail]\nthread_safe = yes", "process", "process process"),
         (f"{THREAD_SAFE}[task shop.mail]\nthread_safe = no", None, "process green"),
@@ -128,7 +122,7 @@ def test_the_advised_lines_move_one_task(make_app):
 
 
 def test_an_unknown_isolation_is_refused(make_app):
-    with pytest.raises(ValueError, match=r"task shop\.mail, isolation: expected auto, green, process; got 'fork'"):
+    with pytest.raises(ValueError, match=r"task shop\.mail, isolation: expected green, process; got 'fork'"):
         make_app(isolation="fork")
 
 

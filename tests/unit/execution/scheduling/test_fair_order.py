@@ -6,7 +6,6 @@ import itertools
 import random
 from dataclasses import replace
 
-
 from greenworker.broker.limits.fair import Fairness
 from greenworker.broker.limits.notation import parse_fair
 from greenworker.execution.request import Request

@@ -20,7 +20,6 @@ def review(look_ahead, now, waiting, free_slots=2):
         free_slots=free_slots,
         count_unsettled=lambda: {"celery": waiting},
         can_hand_back=lambda queue: False,
-        is_strict=False,
     )
 
 

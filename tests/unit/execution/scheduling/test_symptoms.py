@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import httpx
 import pytest
-from greenworker.execution.calls.callers import Caller
-from greenworker.execution.calls.counts import CallCounts, Observed
 
 from greenworker.base.host_failures import INTERRUPTED
 from greenworker.base.observations import CallEnded, CallStarted
+from greenworker.execution.calls.callers import Caller
+from greenworker.execution.calls.counts import CallCounts, Observed
 from greenworker.execution.outcome import Failed
 from greenworker.execution.scheduling.symptoms import BAD_HOST, symptom_of
 from greenworker.integrations.calls.observer import failure_in

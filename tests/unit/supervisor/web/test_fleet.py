@@ -20,6 +20,7 @@ def answer(totals: dict[str, int], *errors: dict[str, Any]) -> dict[str, Any]:
     """Each node consumes a queue named after it. Queue ``b`` exists even if its node does not reply."""
     return {
         "backlog": {"depths": {"b": 1}},
+        "observed": {},
         "nodes": {name: {"kind": "greenworker", "queues": [name], "total": total} for name, total in totals.items()},
         "queues": [{"name": "b", "consumers": int("b" in totals)}],
         "errors": errors,

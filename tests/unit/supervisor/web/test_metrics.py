@@ -79,16 +79,6 @@ def samples(totals: Totals) -> dict[tuple[str, ...], float]:
     return found[0]
 
 
-def test_concurrency_limits_are_summed_and_the_lowest_gives_the_reason(totals: Totals) -> None:
-    cut = {"cause": "failures", "reason": "runs failed"}
-    workers = [
-        SimpleNamespace(metrics={"concurrency": {"a": {"limit": limit, "running": 2, "waiting": 5, **why}}})
-        for limit, why in ((900, {"cause": "backlog", "reason": "it grows"}), (15, cut))
-    ]
-    found = overview(totals, *workers, SimpleNamespace(metrics={})).concurrency()
-    assert found == [{"name": "a", "limit": 915, "running": 4, "waiting": 10, **cut}]
-
-
 def test_totals_accumulate_across_worker_replacement(totals: Totals) -> None:
     for _ in range(2):
         worker = Worker(totals)
