@@ -1,1 +1,4 @@
-"""Watches a Celery project for shared state outside greenworker's worker: see docs/how-to/finding-shared-state.md."""
+"""The tool that finds shared state in a Celery project: see docs/how-to/finding-shared-state.md.
+
+Users start it through ``pytest_plugin``, ``django_tests`` or ``celery_worker``. Nothing else imports it.
+"""

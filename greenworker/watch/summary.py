@@ -66,5 +66,5 @@ class WatchSummary:
                 text = f"{title}: {', '.join(sorted(names))}"
                 yield textwrap.fill(text, 120, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
         for hazard in self.failures:
-            yield f"\nTask {hazard.text}.\nFix: {hazard.cure}"
+            yield f"\nTask {hazard.text}.\nFix: {hazard.cure(has_settings=False)}"
         yield f"\n{len(self.failures)} finding(s) of shared state in {len(self._judged_runs)} watched task name(s)"

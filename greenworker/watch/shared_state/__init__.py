@@ -8,7 +8,8 @@ the key during the first request, and the wrong customer is charged::
         invoice = client.get("/invoice")
         client.post("/charge", invoice)
 
-There are two ways to find such code, and neither needs two runs to overlap. An *examination* applies both to one run.
+There are two ways to find such code, and neither needs two runs to overlap. An *examination* applies both to the
+first runs of a task name.
 
 * The *watch* stops just before the lines that assign. ``sites`` finds those lines in the source, ``tracers`` stops
   there, ``objects`` looks up what is about to change, and ``rules`` decides whether that is harmful.
@@ -28,12 +29,11 @@ Terms:
 * ``MISSING`` stands for a value that does not exist, or that cannot be read without running the project's code.
 * *Lazy set-up* fills a place once, on first use. *Bookkeeping* is counters, timestamps and caches. Both are harmless.
 * A *refresh* replaces a value that is meant for all runs, such as an expired token. It is harmless too.
-* A *hazard*, or *finding*, reports a harmful change. It is *firm* if the change cannot be meant for other tasks to
-  read, so that moving the task to a child process breaks nothing.
+* A *hazard*, or *finding*, reports a harmful change.
 * A *suspicion* is a change that becomes a finding if another run repeats it. A run that leaves none is *conclusive*.
 * A task's *history* lasts from run to run. It has the code that the runs have entered, and what they have changed.
 * The user *accepts* a line with the comment ``# greenworker: shared``, and *clears* a place by listing it in
-  ``[worker] shared_places``. Neither is reported then.
+  ``[worker] shared_places`` of greenworker's worker. Neither is reported then.
 
 Classes are recognized by names of the form "package.Class", so that no library has to be imported. Many tables have
 ``id(value)`` as their key, because hashing an object or its class could run the project's code.

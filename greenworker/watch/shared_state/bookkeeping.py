@@ -41,7 +41,7 @@ class Row(NamedTuple):
 ROWS = (
     Row(
         Scope.PACKAGE,
-        r"_*(greenworker|gevent|eventlet|kombu|amqp|billiard|threading|concurrent|asyncio)\b",
+        r"_*(greenworker|gevent|eventlet|kombu|amqp|billiard|threading|multiprocessing|concurrent|asyncio)\b",
         "The worker's machinery keeps track of concurrent runs.",
     ),
     Row(

@@ -35,8 +35,10 @@ RESETTING_METHODS = frozenset({"seed", "setstate", "cache_clear"})
 CACHE_METHODS = frozenset(
     {"LocMemCache.add", "BaseCache.aadd", "LocMemCache.set", "LocMemCache.incr", "LocMemCache.delete"}
 )
+# A run may use a SQLAlchemy Session through these alone, as in ``with session.begin(): session.add(order)``.
+SESSION_METHODS = frozenset({"Session.begin", "Session.add"})
 FOLLOWED_IN_C = BLOCKING_FUNCTIONS | CONNECTION_METHODS | IO_METHODS | PROCESS_WIDE_SETTERS | RESETTING_METHODS
-FOLLOWED_IN_PYTHON = CONNECTION_METHODS | CACHE_METHODS | SQLALCHEMY_METHODS
+FOLLOWED_IN_PYTHON = CONNECTION_METHODS | CACHE_METHODS | SESSION_METHODS | SQLALCHEMY_METHODS
 
 
 def follow_calls(

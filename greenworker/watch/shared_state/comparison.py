@@ -21,8 +21,7 @@ from __future__ import annotations
 import linecache
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
 from types import FrameType, ModuleType
 from typing import Any, NamedTuple
 
@@ -45,6 +44,7 @@ from greenworker.watch.shared_state.hazards import (
     NO_LINE,
     PROCESS,
     SAME_CONNECTION,
+    SESSION,
     Hazard,
     locate,
     locate_definition,
@@ -86,11 +86,9 @@ class Suspicion(NamedTuple):
 class Comparison:
     """The comparison of one run. If ``take_snapshot`` is not called, it only learns which code the task runs."""
 
-    def __init__(self, history: TaskHistory, rules: Rules, pause: Callable[[], AbstractContextManager[object]]) -> None:
-        """``pause()`` encloses each comparison in the middle of the run, so that its time is not the task's."""
+    def __init__(self, history: TaskHistory, rules: Rules) -> None:
         self._history = history
         self._rules = rules
-        self._pause_time_limits = pause
         self._snapshot = Snapshot(history.project_modules, history.names_in_code)
         self._settings_before = resources.read_process_settings()
         self._compared_waits: set[tuple[int, ...]] = set()  # each as the line numbers of the project's stack
@@ -140,13 +138,13 @@ class Comparison:
         history = self._history
         history.add_function(frame, self._rules.project)
         module = module_of(frame)
-        if frame.f_code.co_name in DEFAULT_LOOP_FUNCTIONS and package_of(module) in ("asyncio", "greenworker"):
+        if frame.f_code.co_name in DEFAULT_LOOP_FUNCTIONS and package_of(module) == "asyncio":
             self._asyncio_functions.add(frame.f_code.co_name)
         if module not in history.project_modules:
             return
         # A call such as ``random.seed()`` counts as soon as it is in the source, even if this run skips its branch.
         for name, line_number in process_wide_calls(frame.f_code):
-            line = locate(frame.f_code, module, line_number)
+            line = locate(frame.f_code, line_number)
             self._uses[hash(line)] = Hazard.at(line, history.task, PROCESS, f"{name}()")
         if history.get_task is None and "celery" in sys.modules:
             # The next snapshot needs the task object behind Celery's proxy. The public ``current_app.current_task``
@@ -175,7 +173,8 @@ class Comparison:
             is_in_handler = any("logging.Handler" in step.owner_classes for step in route.steps())
             is_lent = any("playhouse.PooledDatabase" in step.owner_classes for step in route.steps())
             if not is_in_handler and not is_lent:
-                self._note_use(frame, CONNECTION, self._history.expression(route))
+                kind = SESSION if resources.is_session(target) else CONNECTION
+                self._note_use(frame, kind, self._history.expression(route))
         elif name in ("close", "__exit__") and resources.is_file(target):
             # A profile function sees neither the arguments nor the result of ``open``, so we look when a file closes.
             path = resources.overwritten_path(target)
@@ -186,10 +185,6 @@ class Comparison:
         may_block = name in BLOCKING_FUNCTIONS or name == "wait" or self._is_connection(target)
         if may_block:
             self._on_wait(frame)
-
-    def is_shared(self, target: Any) -> bool:
-        """Return whether the snapshot has met an object, so that all runs can reach it."""
-        return self._snapshot.route_to(target) is not None
 
     def finish(self) -> Iterator[Suspicion]:
         """Compare once more after the run, yield what is suspicious, and remember it for the next run."""
@@ -202,7 +197,8 @@ class Comparison:
             is_repeated = place in touched_by_earlier_runs
             if hazard.kind == FILE and not is_repeated:  # Most files have a new name in each run.
                 continue
-            once_is_enough = hazard.kind in (CONNECTION, CACHE_LOCK, SAME_CONNECTION)  # These cannot be lazy set-up.
+            # These cannot be lazy set-up.
+            once_is_enough = hazard.kind in (CONNECTION, SESSION, CACHE_LOCK, SAME_CONNECTION)
             yield Suspicion(hazard, is_confirmed=is_repeated or once_is_enough)
 
         for place, changes in self._changes.items():
@@ -231,7 +227,7 @@ class Comparison:
             return None  # The key of a new entry may be the run's own, as in ``running[task_id]``.
         root = first.route.root_name()
         if not hazard.path and self._is_library(root):
-            hazard = hazard._replace(module=root)
+            hazard = hazard._replace(is_inside_library=True)
         elif not hazard.path and (function := self._snapshot.function_with_default(first.route)):
             # No statement names a default argument's value, so point to the function that has it.
             line = locate_definition(function)
@@ -316,8 +312,7 @@ class Comparison:
             holders = holders[:NEAREST_HOLDERS]  # To save time, compare only the objects nearest to the roots.
         if self._history.reports_locks:
             self._note_held_locks(frame)
-        with self._pause_time_limits():
-            self._compare(holders, is_locked=self._rules.is_locked(frame))
+        self._compare(holders, is_locked=self._rules.is_locked(frame))
 
     def _note_held_locks(self, frame: FrameType) -> None:
         """Note the shared locks that were free before the run, and are held during this wait."""

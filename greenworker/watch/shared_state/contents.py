@@ -7,6 +7,8 @@ Rules:
 
 * Run no code of the project. So read through the built-in base class, as in ``dict.keys(target)``: a subclass may have
   overridden ``target.keys()``.
+* Read no memory that an object does not own. A memoryview, an mmap, an object of ctypes or an array over another
+  buffer may point to memory that is gone, and reading that crashes the process.
 * Copy a container in one call of C code, which no other thread interrupts.
 * Look at a container's length first. Reading an item changes its reference count, so a forked child would have to copy
   the memory page of each item.
@@ -48,7 +50,8 @@ WRAPPERS = (
     ContextVar,
 )
 CONTAINERS: tuple[Any, ...] = (*DICTS, list, tuple, set, frozenset, deque)
-ARRAY_CLASSES = ("numpy.ndarray", "array.array", "bytearray.bytearray")  # A built-in class counts as its own package.
+# These always own their memory.
+ARRAY_CLASSES = ("array.array", "bytearray.bytearray")  # A built-in class counts as its own package.
 
 Contents = tuple[Iterable[Any], list[Any]]  # the keys, and the values in the same order
 
@@ -92,6 +95,8 @@ def readers_for(cls: type) -> Iterator[ContentReader]:
     keeps_fields_in_c = name == "xml.Element" or is_compiled_by_cython
     if name in ARRAY_CLASSES:
         yield ContentReader(SEQUENCE, _read_array)
+    elif name == "numpy.ndarray":
+        yield ContentReader(SEQUENCE, _read_numpy_array)
     elif keeps_fields_in_c:
         # The garbage collector lists the values of such fields, but not their names. So they are compared by position.
         yield ContentReader(SEQUENCE, _read_referents)
@@ -180,12 +185,16 @@ def _read_referents(target: Any) -> Contents:
 
 def _read_array(target: Any) -> Contents:
     """Return the start of an array as a single value of bytes."""
-    if hasattr(target, "flat"):  # NumPy's arrays may have several dimensions.
-        start = target.flat[:MAX_ITEMS]
-    else:
-        start = target[:MAX_ITEMS]
-    data = bytes(start) if type(start) is bytearray else start.tobytes()
-    return _by_position([data])
+    return _by_position([bytes(target[:MAX_ITEMS])])
+
+
+def _read_numpy_array(target: Any) -> Contents:
+    """Return the start of the array that owns the memory, as a single value of bytes, or nothing if no array does."""
+    # A view, such as the result of ``reshape``, is not read itself: its base may have been resized since.
+    owner = target if target.flags.owndata else target.base
+    if type(owner) is not type(target) or not owner.flags.owndata:
+        return _by_position([])
+    return _by_position([owner.flat[:MAX_ITEMS].tobytes()])
 
 
 def _read_buffer(base: Any, target: Any) -> Contents:

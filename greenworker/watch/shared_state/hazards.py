@@ -6,9 +6,8 @@ from collections.abc import Iterable
 from types import CodeType, FrameType, FunctionType
 from typing import NamedTuple
 
-from greenworker.watch.shared_state.source import module_of, source_of
+from greenworker.watch.shared_state.source import source_of
 
-EXAMINED_RUNS = 5  # An examination is complete after this many successful runs.
 MAX_PER_TASK = 10  # A task may change a place with a new name in each run.
 
 # These are the kinds of hazard, which KINDS explains.
@@ -25,7 +24,6 @@ PROCESS = "process"
 LOCK = "lock"
 CACHE_LOCK = "cache lock"
 SAME_CONNECTION = "same connection"
-TURNS = "turns"
 
 
 class Wording(NamedTuple):
@@ -57,7 +55,6 @@ KINDS = {
         "leaves a lock or a setting in a pooled connection, and counts on getting the same one for {}",
         "keep one connection for the whole run, with engine.connect() and Session(bind=connection)",
     ),
-    TURNS: Wording("takes turns with other tasks, because they use {}", "give each run its own"),
     FILE: Wording("writes the same file with {} in run after run", "give each run its own file, as tempfile does"),
     PROCESS: Wording("changes a state of the process with {}", "use an object or an argument that only this run has"),
 }
@@ -68,11 +65,10 @@ class SourceLine(NamedTuple):
 
     path: str
     line: int
-    module: str
 
 
 # This is for a change that no line of the project is known to have made.
-NO_LINE = SourceLine(path="", line=0, module="")
+NO_LINE = SourceLine(path="", line=0)
 
 
 class Hazard(NamedTuple):
@@ -81,66 +77,45 @@ class Hazard(NamedTuple):
     task: str
     kind: str  # a key of KINDS, such as OVERWRITTEN
     expression: str  # what is shared, such as "client.api_key"
-    is_firm: bool  # The change cannot be meant for other tasks, so this task may move to another process.
-    needs_restart: bool  # A run may have saved and restored another run's value, which stays until the worker restarts.
-    # The rest are the fields of a SourceLine. They are repeated here because a hazard is sent as a flat list.
+    # The next two are the fields of a SourceLine. They are repeated here because pytest-xdist sends only flat tuples.
     path: str
     line: int
-    module: str  # Without a path, this is the library's module that has the place, if any.
+    is_inside_library: bool = False  # A library changes its own global, so the project has no line to edit.
 
     @classmethod
-    def at(
-        cls,
-        line: SourceLine,
-        task: str,
-        kind: str,
-        expression: str,
-        *,
-        is_firm: bool = False,
-        needs_restart: bool = False,
-    ) -> Hazard:
-        return cls(task, kind, expression, is_firm, needs_restart, *line)
-
-    @property
-    def is_inside_library(self) -> bool:
-        """Whether a library changes its own global, so that the project has no line to edit."""
-        return bool(self.module) and not self.path
+    def at(cls, line: SourceLine, task: str, kind: str, expression: str) -> Hazard:
+        return cls(task, kind, expression, *line)
 
     @property
     def text(self) -> str:
         problem = KINDS[self.kind].problem.format(self.expression)
         where = f", at {self.path}:{self.line}" if self.path else ""
-        text = f"{self.task} {problem}{where}. All tasks of a process share it"
-        if self.needs_restart:
-            text += ". The worker's own copy may have been left wrong, so restart the worker and check recent runs"
-        return text
+        return f"{self.task} {problem}{where}. All tasks of a process share it"
 
-    @property
-    def cure(self) -> str:
+    def cure(self, *, has_settings: bool) -> str:
+        """Say what to do. ``has_settings`` means that the tool reads ``[worker] shared_places`` where it runs."""
+        how_to_allow = self._how_to_allow(has_settings)
         if self.is_inside_library:
             return (
-                f"add the line 'shared_places = {self.expression}' to [worker], but only if the library keeps this "
-                "for its own bookkeeping. If it holds one run's data, such as a customer or a key, green runs would "
-                "get each other's, and this task needs isolation = process"
+                f"{how_to_allow}, but only if the library keeps this for its own bookkeeping. If it holds one run's "
+                "data, such as a customer or a key, green runs would get each other's, and this task needs "
+                "isolation = process"
             )
         cure = f"{KINDS[self.kind].cure}. Otherwise this task needs isolation = process"
         if self.kind in (SESSION, CONNECTION):
             cure += ". Children cannot share a connection that was opened at import, so open it in worker_process_init"
-        if self.kind in (SESSION, SAME_CONNECTION, TURNS):  # sharing it is never meant
+        if self.kind in (SESSION, SAME_CONNECTION):  # sharing it is never meant
             return cure
         if self.kind == LOCK:
-            return f"{cure}. But if it holds the lock only briefly, add {self.expression} to [worker] shared_places"
-        if self.path:
-            how_to_allow = "end the line with the comment # greenworker: shared"
-        else:  # No line is known that could take the comment.
-            how_to_allow = f"add {self.expression} to [worker] shared_places"
+            return f"{cure}. But if it holds the lock only briefly, {how_to_allow}"
         return f"{cure}. If the value is shared on purpose, {how_to_allow}"
 
-    def is_graver_than(self, other: Hazard) -> bool:
-        """Rank a firm hazard above one that is not. Among equals, one that needs a restart is graver."""
-        if self.is_firm != other.is_firm:
-            return self.is_firm
-        return self.needs_restart and not other.needs_restart
+    def _how_to_allow(self, has_settings: bool) -> str:
+        if self.path:
+            return "end the line with the comment # greenworker: shared"
+        if has_settings:
+            return f"add {self.expression} to [worker] shared_places"
+        return "end the line that calls this object or module with the comment # greenworker: shared"
 
 
 def is_cleared(expression: str, cleared: Iterable[str]) -> bool:
@@ -152,9 +127,9 @@ def is_cleared(expression: str, cleared: Iterable[str]) -> bool:
     return False
 
 
-def locate(code: CodeType, module: str, line: int) -> SourceLine:
+def locate(code: CodeType, line: int) -> SourceLine:
     """Describe a line of a function."""
-    return SourceLine(code.co_filename, line, module)
+    return SourceLine(code.co_filename, line)
 
 
 def locate_definition(function: FunctionType) -> SourceLine:
@@ -162,28 +137,24 @@ def locate_definition(function: FunctionType) -> SourceLine:
     code = function.__code__
     source = source_of(code)
     line = code.co_firstlineno if source is None else source.line  # the former may be a decorator's
-    return locate(code, function.__globals__.get("__name__", ""), line)
+    return locate(code, line)
 
 
 def locate_frame(frame: FrameType) -> SourceLine:
     """Describe the line that a frame is running."""
-    return locate(frame.f_code, module_of(frame), frame.f_lineno)
+    return locate(frame.f_code, frame.f_lineno)
 
 
 class Hazards:
-    """Keeps the gravest hazard for each task name and expression."""
+    """Keeps the first hazard for each task name and expression."""
 
     def __init__(self) -> None:
         self._by_task: dict[str, dict[str, Hazard]] = {}
 
     def add(self, hazard: Hazard) -> bool:
-        """Keep a hazard if it is new, or graver than the known one. Return whether it was kept."""
+        """Keep a hazard if it is new. Return whether it was kept."""
         by_expression = self._by_task.setdefault(hazard.task, {})
-        earlier = by_expression.get(hazard.expression)
-        if earlier is None:
-            is_kept = len(by_expression) < MAX_PER_TASK
-        else:
-            is_kept = hazard.is_graver_than(earlier)
+        is_kept = hazard.expression not in by_expression and len(by_expression) < MAX_PER_TASK
         if is_kept:
             by_expression[hazard.expression] = hazard
         return is_kept

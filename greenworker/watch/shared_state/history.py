@@ -6,16 +6,13 @@ case, because a library may store the project's ``headers["Host"]`` under the ke
 
 from __future__ import annotations
 
-import dis
 import inspect
 from collections.abc import Callable
-from functools import lru_cache
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
 from greenworker.watch.shared_state.changes import Route
 from greenworker.watch.shared_state.contents import ATTRIBUTES
-from greenworker.watch.shared_state.hazards import SourceLine, locate
 from greenworker.watch.shared_state.source import ProjectCode, module_of
 from greenworker.watch.shared_state.writers import Writer, writers_in
 
@@ -33,11 +30,11 @@ class EnteredFunction(NamedTuple):
 class TaskHistory:
     """Holds code and names, but none of the project's objects."""
 
-    def __init__(self, task: str, *, reports_locks: bool = False) -> None:
+    def __init__(self, task: str, *, reports_locks: bool) -> None:
         """``reports_locks`` says whether it is a finding that runs would compete for a lock.
 
-        A worker sets it, because such a task gains nothing from green threads. A test suite does not: the code is
-        correct, and tests often replace a shared cache with the local-memory one.
+        It is set in a worker, because such a task gains nothing from green threads. In tests it is not: the
+        code is correct, and tests often replace a shared cache with the local-memory one.
         """
         self.task = task
         self.reports_locks = reports_locks
@@ -57,8 +54,6 @@ class TaskHistory:
         self.values_noted = 0  # in all snapshots together
         self.last_run_was_clean = False  # The last run was compared, and nothing is under suspicion.
 
-        self.uses_direct_connection = False  # set by ComparedRun: see ``own_connections``
-
     def add_function(self, frame: FrameType, project: ProjectCode) -> None:
         """Note that a run has entered the function of this frame."""
         code = frame.f_code
@@ -76,19 +71,6 @@ class TaskHistory:
             # This leads a snapshot to the function and its class, which no code names in ``Feed.objects.fetch()``.
             self.names_in_code.update(code.co_qualname.split("."))
             self.lowercase_project_names.update(map(str.lower, names))
-
-    def read_names(self) -> set[str]:
-        """Return the names that the project's functions use, except the attributes that they also assign.
-
-        The worker looks among these for values that a green run would lack. A task cannot lack what it assigns itself.
-        """
-        names: set[str] = set()
-        assigned: set[str] = set()
-        for function in self._functions.values():
-            if function.module in self.project_modules:
-                names.update(_names_in(function.code))
-                assigned.update(assigned_attributes(function.code))
-        return names - assigned
 
     def expression(self, route: Route) -> str:
         """Return the text for a place, such as "shop.client.headers['host']".
@@ -109,10 +91,6 @@ class TaskHistory:
             elif not text.endswith(HIDDEN_KEY):  # Several hidden steps in a row share one "[...]".
                 text += HIDDEN_KEY
         return text
-
-    def line_of(self, writer: Writer) -> SourceLine:
-        function = self._functions[id(writer.code)]
-        return locate(function.code, function.module, writer.line)
 
     def project_writers(self, place: Route) -> list[Writer]:
         """Return the statements in the project's functions that change something with the name of this place."""
@@ -174,10 +152,3 @@ def _names_in(code: CodeType) -> list[str]:
         elif type(constant) is tuple:  # The compiler stores the keywords of ``update(user=...)`` in a tuple.
             names += [element for element in constant if type(element) is str]
     return names
-
-
-@lru_cache(maxsize=1_000)
-def assigned_attributes(code: CodeType) -> set[str]:
-    """Return the names of the attributes that a function assigns, on any object."""
-    instructions = dis.get_instructions(code)
-    return {instruction.argval for instruction in instructions if instruction.opname == "STORE_ATTR"}

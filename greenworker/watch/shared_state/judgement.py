@@ -16,7 +16,7 @@ from greenworker.base.units import DAY
 from greenworker.watch.shared_state.bookkeeping import Scope, is_bookkeeping
 from greenworker.watch.shared_state.changes import Change, ObjectId, Route
 from greenworker.watch.shared_state.contents import ATTRIBUTES
-from greenworker.watch.shared_state.hazards import CHANGED, NO_LINE, Hazard
+from greenworker.watch.shared_state.hazards import CHANGED, NO_LINE, Hazard, locate
 from greenworker.watch.shared_state.history import HIDDEN_KEY, TaskHistory
 from greenworker.watch.shared_state.objects import MISSING, TASK_CLASS, class_name, is_same
 from greenworker.watch.shared_state.writers import ASSIGNMENT, BORROW, Writer
@@ -34,7 +34,7 @@ def judge(history: TaskHistory, changes: list[Change]) -> Hazard | None:
         return None
     if _is_harmless(history, changes, writers):
         return None
-    line = history.line_of(writers[0]) if writers else NO_LINE
+    line = locate(writers[0].code, writers[0].line) if writers else NO_LINE
     return Hazard.at(line, history.task, CHANGED, history.expression(place))
 
 

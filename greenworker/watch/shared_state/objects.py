@@ -36,10 +36,8 @@ PER_THREAD_CLASS_SUFFIXES = (
     "scoped_session",
     "Mock",
 )
-# The worker gives each run its own attributes on a Celery task object. It does so with a descriptor, RunAttribute, in
-# execution/isolation/repairs/task_attributes.
+# The worker gives each green run its own attributes on a task: see execution/isolation/repairs/task_attributes.
 TASK_CLASS = "celery.Task"
-RUN_ATTRIBUTE = "greenworker.RunAttribute"
 THREAD_LOCALS = ("_thread._local", "gevent.local", "eventlet.local")
 MUTEXES = frozenset({"_thread.lock", "_thread.RLock", "threading._RLock", "gevent.LockType"})
 LOCK_PACKAGES = ("_thread.", "threading.", "asyncio.", "multiprocessing.", "gevent.", "eventlet.", "greenworker.")
@@ -146,9 +144,8 @@ def read_attribute(holder: Any, name: str) -> Any:
     cls = holder if is_class else type(holder)
     from_class = _class_attribute(cls, name)
     if not is_class:
-        # Two descriptors are safe to call: that of an entry in ``__slots__``, and ours for a task's attributes.
-        is_slot = type(from_class) is MemberDescriptorType
-        if is_slot or class_name(type(from_class)) == RUN_ATTRIBUTE:
+        is_slot = type(from_class) is MemberDescriptorType  # The descriptor of a slot is safe to call.
+        if is_slot:
             with suppress(AttributeError):  # The attribute has no value yet.
                 return from_class.__get__(holder)
         # A data descriptor, such as a property, overrides the instance's dictionary.

@@ -58,6 +58,10 @@ def is_connection(value: Any) -> bool:
     return any(CONNECTION_CLASS.fullmatch(name) for name in objects.class_names(value))
 
 
+def is_session(connection: Any) -> bool:
+    return not {"sqlalchemy.Session", "sqlalchemy.Connection"}.isdisjoint(objects.class_names(connection))
+
+
 def is_stream(connection: Any) -> bool:
     """Return whether the messages of concurrent runs could get mixed up. Datagrams, as for StatsD, cannot."""
     if not issubclass(type(connection), socket.SocketType):

@@ -15,13 +15,12 @@ from typing import Any
 from weakref import WeakSet
 
 from greenworker.green.switches import switches
-from greenworker.watch.shared_state.tracers import MONITORING
 
 
 @contextmanager
-def preparing_resumed_greenlets(tool_id: int | None) -> Iterator[None]:
+def preparing_resumed_greenlets(tool_id: int) -> Iterator[None]:
     """Give monitoring data to the code on the stack of each greenlet that the enclosed run switches to."""
-    if tool_id is None or sys.version_info < (3, 15):
+    if sys.version_info < (3, 15):
         yield
         return
     prepared: WeakSet[Any] = WeakSet()
@@ -32,7 +31,8 @@ def preparing_resumed_greenlets(tool_id: int | None) -> Iterator[None]:
         prepared.add(target)
         for frame, _ in traceback.walk_stack(sys._getframe()):
             # This changes no events, but creates the data.
-            MONITORING.set_local_events(tool_id, frame.f_code, MONITORING.get_local_events(tool_id, frame.f_code))
+            events = sys.monitoring.get_local_events(tool_id, frame.f_code)
+            sys.monitoring.set_local_events(tool_id, frame.f_code, events)
 
     switches.add(prepare)
     try:

@@ -13,7 +13,6 @@ Rules:
 * An assignment counts only if it really changes the value. A tracer stops before the line, so that shows later: at
   the next write to the same place, or when the run ends.
 * No object with a finalizer is kept alive, and no other beyond the run that has used it.
-* Evidence is not firm if the change may be meant for other tasks, because those would not see it in a child process.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ from greenworker.watch.shared_state.sites import (
     ParsedFunction,
     Site,
 )
-from greenworker.watch.shared_state.source import ProjectCode, module_of
+from greenworker.watch.shared_state.source import ProjectCode
 
 # A place is identified by the id of its holder, and the attribute or key. The key None stands for a whole container.
 Place = tuple[int, Any]
@@ -64,12 +63,12 @@ class WatchedRun:
     number: int  # 1 for the first watched run of this task name in this process, and so on
     wait_marker: Callable[[], object]  # If two calls return different values, the run has waited in between.
     report: Callable[[Hazard], object]
-    arguments: object = field(default_factory=object)  # Unless they are given, they differ from any other run's.
     started_at: float = field(default_factory=time.monotonic)
     is_conclusive: bool = True  # If not, a further run has to settle a suspicion.
     # In an examination, assigning an argument counts as a change, even if the place already has that value.
     is_examined: bool = False
-    max_events: int = 200_000  # calls and lines to trace on Python 3.11; that many take a few tenths of a second
+    has_succeeded: bool = False
+    has_ended: bool = False
     writes: dict[Place, Write] = field(default_factory=dict)  # the run's first write to each place
     shared_sites: set[Site] = field(default_factory=set)  # the sites at which the run has met shared state
 
@@ -81,11 +80,9 @@ class Write:
     run: WatchedRun
     site: Site
     code: CodeType
-    module: str
     read_current: Callable[[], Any]  # returns what the place holds now
     get_old: Callable[[], Any]  # returns what it held before the write
     wait_marker: object  # the run's marker at the time of the write
-    is_global: bool  # If not, we only know that two runs have met the holder. A pool may have lent it to each in turn.
     made_at: float = field(default_factory=time.monotonic)
     replaced_write_of_other_run: Write | None = None  # only if that run had not ended yet
     has_changed: bool = False  # The place has since been seen with another value than the old one.
@@ -96,12 +93,9 @@ class Write:
         """The value before the write. It is held weakly if possible, and reads as a new ``object()`` once freed."""
         return self.get_old()
 
-    def report(self, kind: str, *, is_firm: bool, needs_restart: bool = False) -> None:
-        line = locate(self.code, self.module, self.site.line)
-        hazard = Hazard.at(
-            line, self.run.task, kind, self.site.expression, is_firm=is_firm, needs_restart=needs_restart
-        )
-        self.run.report(hazard)
+    def report(self, kind: str) -> None:
+        line = locate(self.code, self.site.line)
+        self.run.report(Hazard.at(line, self.run.task, kind, self.site.expression))
 
 
 class LeftValue(NamedTuple):
@@ -152,11 +146,9 @@ class Rules:
             run=run,
             site=site,
             code=frame.f_code,
-            module=module_of(frame),
             read_current=read_current,
             get_old=objects.reference_to(read_current()),
             wait_marker=run.wait_marker(),
-            is_global=is_global,
         )
         if site.action == SAVE:  # old_key = client.key
             _on_save(write)
@@ -183,8 +175,6 @@ class Rules:
         writes = run.writes.copy()  # A thread of the run may still be adding some.
         run.writes.clear()
         assignments = {place: write for place, write in writes.items() if write.site.action == ASSIGN}
-        # A run that leaves ``rates = ...`` behind may be a refresh, whose temporary ``is_busy = True`` is harmless.
-        run_leaves_a_value = any(write.undone_by is None for write in assignments.values())
         for place, write in assignments.items():
             is_still_latest_write = self._writes_of_running_tasks.get(place) is write
             if is_still_latest_write:
@@ -192,7 +182,7 @@ class Rules:
             if write.undone_by is None:
                 self._judge_left_value(place, write)
             else:
-                _judge_temporary_value(write, write.undone_by, run_leaves_a_value)
+                _judge_temporary_value(write, write.undone_by)
             write.replaced_write_of_other_run = None  # Otherwise each write would keep all earlier ones alive.
 
     def _on_first_assignment(self, place: Place, write: Write) -> None:
@@ -234,7 +224,7 @@ class Rules:
             return
         overwrites_previous = follows_previous and not objects.is_unset(write.old)
         if overwrites_previous:
-            write.report(OVERWRITTEN, is_firm=False)
+            write.report(OVERWRITTEN)
         else:
             run.is_conclusive = False  # It may be lazy set-up. The next run will show that.
 
@@ -325,14 +315,14 @@ def _on_save(write: Write) -> None:
     # An item may just be absent. But an attribute that we cannot read may belong to a proxy for a thread-local.
     is_item = isinstance(write.site.target, ast.Subscript)
     if is_item or write.old is not MISSING:
-        write.report(RESTORED, is_firm=write.is_global)
+        write.report(RESTORED)
 
 
 def _on_assign_if_different(write: Write) -> None:
     """Report ``if client.key != key: client.key = key``, except in a first run, which may be setting things up."""
     # No change has been seen at this point. Only an examination reports a place that other arguments would change.
     if write.run.is_examined and write.run.number > 1:
-        write.report(OVERWRITTEN, is_firm=False)
+        write.report(OVERWRITTEN)
 
 
 def _on_later_assignment(first: Write, later: Write, new_value: Any) -> None:
@@ -343,8 +333,7 @@ def _on_later_assignment(first: Write, later: Write, new_value: Any) -> None:
     restores_in_other_function = assigns_old_value and later.code is not first.code
     is_same_statement = later.site is first.site  # as in a loop
     if later.site.restores_saved_value or restores_in_other_function:
-        # If the saved value was another running task's, then the original value is now lost.
-        first.report(RESTORED, is_firm=first.is_global, needs_restart=first.replaced_write_of_other_run is not None)
+        first.report(RESTORED)
         first.undone_by = later
     elif later.site.resets_to_constant and not is_same_statement:
         first.undone_by = later
@@ -370,20 +359,15 @@ def _on_fill_or_empty(first: Write, later: Write) -> None:
     # A run that first empties a list and then fills it will read it later, perhaps after a wait.
     starts_list_afresh = is_list and first.site.action == EMPTY
     if has_waited or starts_list_afresh:
-        first.report(FILLED, is_firm=False)
+        first.report(FILLED)
 
 
-def _judge_temporary_value(write: Write, undoing: Write, run_leaves_a_value: bool) -> None:
+def _judge_temporary_value(write: Write, undoing: Write) -> None:
     """Report ``current_user = user``, followed by a wait, and then by ``current_user = None``."""
     has_waited = undoing.wait_marker != write.wait_marker
     is_restore = not undoing.site.resets_to_constant  # That was reported when it happened.
-    if is_restore or not has_waited:
-        return
-    # A flag may be meant for other tasks to read. One sign is that the function checks it first. Another is a fixed
-    # value around a result that stays, as in ``is_busy = True; rates = fetch(); is_busy = False``.
-    accompanies_result = run_leaves_a_value and not write.site.value_uses_locals
-    may_be_status_flag = write.site.follows_state_check or accompanies_result
-    write.report(TEMPORARY, is_firm=write.is_global and not may_be_status_flag)
+    if has_waited and not is_restore:
+        write.report(TEMPORARY)
 
 
 def _is_time(value: Any, site: Site) -> bool:
@@ -404,8 +388,8 @@ def _confirm_change(write: Write) -> bool:
         return False
     write.has_changed = True
     if write.replaced_write_of_other_run is not None and _is_conflict(write.replaced_write_of_other_run, write):
-        write.report(OVERLAPPING, is_firm=True)
-        write.replaced_write_of_other_run.report(OVERLAPPING, is_firm=True)
+        write.report(OVERLAPPING)
+        write.replaced_write_of_other_run.report(OVERLAPPING)
     return True
 
 
@@ -419,5 +403,4 @@ def _is_conflict(earlier: Write, later: Write) -> bool:
         if not is_data_of_run:
             return False
     may_have_raced = later.run.started_at <= earlier.made_at  # Both runs may have found the place empty.
-    # Runs with the same arguments probably write the same data.
-    return not may_have_raced and later.run.arguments != earlier.run.arguments
+    return not may_have_raced

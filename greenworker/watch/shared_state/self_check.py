@@ -7,7 +7,7 @@ error, and every task would look safe for green threads.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -59,28 +59,23 @@ class SampleProject(ProjectCode):
         return module == SAMPLE_MODULE
 
 
-def first_failure(checks: Iterable[ReaderCheck]) -> str | None:
+def first_failure() -> str | None:
     """Run the checks. Describe the first that fails, for the log, or return None if all pass."""
-    for check in checks:
+    for check in CHECKS:
         try:
             answer = check.read_sample()
         except Exception as exc:  # An unknown Python could cause any error. It is reported like a wrong answer.
             answer = exc
         if answer != check.expected:
+            version, _, _ = sys.version.partition(" ")  # such as "3.15.0rc1"
             return (
-                f"Cannot read the code of tasks on Python {python_version()}: "
+                f"Cannot read the code of tasks on Python {version}: "
                 f"expected {check.expected!r} as the {check.subject} of a sample, but got {answer!r}"
             )
     return None
 
 
-def python_version() -> str:
-    """Return the full version, such as "3.15.0rc1"."""
-    version, _, _ = sys.version.partition(" ")
-    return version
-
-
-def load_sample(source: str) -> dict[str, Any]:
+def _load_sample(source: str) -> dict[str, Any]:
     """Run a sample as a module of a project, and return its globals. The readers would ignore our own functions."""
     path = "<sample>"  # With an ordinary file name, a project's coverage report would look for the source.
     sample_globals: dict[str, Any] = {"__name__": SAMPLE_MODULE, "__file__": path}
@@ -91,7 +86,7 @@ def load_sample(source: str) -> dict[str, Any]:
 def _overlooked_statements() -> list[str]:
     overlooked = []
     for statement in CHANGING_STATEMENTS:
-        function = load_sample(f"def sample(): {statement}")["sample"]
+        function = _load_sample(f"def sample(): {statement}")["sample"]
         if not may_change_state(function.__code__):
             overlooked.append(statement)
     return overlooked
@@ -99,7 +94,7 @@ def _overlooked_statements() -> list[str]:
 
 def _sites() -> list[tuple[str, bool]]:
     """Return the action of each site in SAVING_FUNCTION, and whether its value comes from the argument."""
-    function = load_sample(SAVING_FUNCTION)["sample"]
+    function = _load_sample(SAVING_FUNCTION)["sample"]
     parsed = ParsedFunction(function.__code__, FunctionSource(line=1, text=SAVING_FUNCTION))
     found = []
     for sites_of_line in parsed.sites_by_line.values():
@@ -110,14 +105,14 @@ def _sites() -> list[tuple[str, bool]]:
 
 def _names_read() -> list[str]:
     """Return the names that a history learns from CALLING_FUNCTION, whose callback can reach its running frame."""
-    history = TaskHistory("sample")
+    history = TaskHistory("sample", reports_locks=False)
 
     def add_caller(url: str) -> None:
         history.add_function(sys._getframe(1), SampleProject())
 
-    function = load_sample(CALLING_FUNCTION)["sample"]
+    function = _load_sample(CALLING_FUNCTION)["sample"]
     function(client=SimpleNamespace(url=""), callback=add_caller)
-    return sorted(history.read_names())
+    return sorted(history.lowercase_project_names)
 
 
 def _local_variables() -> list[object]:
@@ -134,11 +129,11 @@ def _local_variables() -> list[object]:
     return sample(argument=2)
 
 
-SHARING_CHECKS = (
+CHECKS = (
     ReaderCheck("overlooked statements", _overlooked_statements, expected=[]),
     # The sample saves ``client.key``, assigns its argument, and restores the key.
     ReaderCheck("assignments", _sites, expected=[(SAVE, False), (ASSIGN, True), (ASSIGN, False)]),
-    # The sample sets ``client.key = "secret"`` and reads ``client.url``. An assigned attribute is left out.
-    ReaderCheck("names", _names_read, expected=["secret", "url"]),
+    # The sample sets ``client.key = "secret"`` and reads ``client.url``.
+    ReaderCheck("names", _names_read, expected=["key", "secret", "url"]),
     ReaderCheck("local variables", _local_variables, expected=[1, 2, 3, None]),
 )

@@ -52,7 +52,7 @@ STORE_NAMES = (
     "DELETE_ATTR",
     "DELETE_SUBSCR",
 )
-# Python 3.11 lacks STORE_SLICE, and a new one may lack others. ``self_check`` finds out whether that matters.
+# A new Python may lack some of these. ``self_check`` finds out whether that matters.
 STORE_OPCODES = {opmap[name] for name in STORE_NAMES if name in opmap}
 ALL_KEYS = ast.Constant(...)  # stands for the unknown keys that ``headers.update(extra)`` assigns
 

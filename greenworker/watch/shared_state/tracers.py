@@ -1,4 +1,4 @@
-"""Stops at the project's lines that assign, with ``sys.monitoring`` or, on Python 3.11, with ``sys.settrace``.
+"""Stops at the project's lines that assign, with ``sys.monitoring``.
 
 Rules:
 
@@ -13,12 +13,10 @@ from __future__ import annotations
 
 import atexit
 import logging
-import math
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Callable
+from sys import monitoring
 from types import CodeType, FrameType
 from typing import Any
 
@@ -29,7 +27,6 @@ from greenworker.watch.shared_state.source import ProjectCode, source_of
 
 logger = logging.getLogger(__name__)
 
-MONITORING: Any = getattr(sys, "monitoring", None)  # None on Python 3.11
 TOOL_IDS = (4, 3)  # The other ids of sys.monitoring are meant for debuggers, coverage, profilers and optimizers.
 FIRST_RUNS = 20  # of each task name, before each of which all lines are armed again
 
@@ -51,8 +48,8 @@ class Watch:
         self.rules = Rules(project, self._parse)
         self.runs: Counter[str] = Counter()  # by task name
         self.is_thorough = False  # whether to look at every run in full, whatever that costs
+        self.tool_id = TOOL_IDS[0]  # our id in sys.monitoring, once ``take_tool_id`` has succeeded
         self._current_run = current_run
-        self._tool_id: int | None = None  # our id in sys.monitoring
         # These use the id of a code object as the key, because hashing the object itself is slow.
         self._functions: dict[int, ParsedFunction | None] = {}  # None for a function without source
         self._spent_budget: Counter[tuple[int, int]] = Counter()  # how much of LINE_BUDGET, by code and line
@@ -60,30 +57,24 @@ class Watch:
         self._kept_alive: list[CodeType] = []  # so that Python does not reuse those ids
         self._has_warned = False
 
-    def start_monitoring(self) -> bool:
-        """Watch all threads from now on, and return whether that is possible. Idempotent."""
-        if self._tool_id is not None:
-            return True
-        if MONITORING is None:
-            return False
-        free_ids = [tool for tool in TOOL_IDS if MONITORING.get_tool(tool) is None]
-        if not free_ids:
-            return False
-        self._tool_id = free_ids[0]
-        MONITORING.use_tool_id(self._tool_id, "greenworker")
-        events = MONITORING.events
+    def take_tool_id(self) -> bool:
+        """Reserve an id in sys.monitoring, and return whether one was free."""
+        for tool_id in TOOL_IDS:
+            if monitoring.get_tool(tool_id) is None:
+                monitoring.use_tool_id(tool_id, "greenworker")
+                self.tool_id = tool_id
+                return True
+        return False
+
+    def start(self) -> None:
+        """Watch all threads from now on. Call ``take_tool_id`` first."""
+        events = monitoring.events
         callbacks = {events.PY_START: self._on_start, events.LINE: self._on_line}
         for event, callback in callbacks.items():
-            MONITORING.register_callback(self._tool_id, event, callback)
+            monitoring.register_callback(self.tool_id, event, callback)
             # Remove the callback at exit, before the interpreter takes apart the modules that it uses.
-            atexit.register(MONITORING.register_callback, self._tool_id, event, None)
-        MONITORING.set_events(self._tool_id, events.PY_START)  # ``_on_start`` turns on LINE for single functions.
-        return True
-
-    def monitoring_tool(self) -> int | None:
-        """Start monitoring, and return the watch's id for ``sys.monitoring``, or None if it cannot have one."""
-        self.start_monitoring()
-        return self._tool_id
+            atexit.register(monitoring.register_callback, self.tool_id, event, None)
+        monitoring.set_events(self.tool_id, events.PY_START)  # ``_on_start`` turns on LINE for single functions.
 
     def count_run(self, task: str) -> int:
         """Note that a run begins, and return its number."""
@@ -101,21 +92,8 @@ class Watch:
         for code in list(disarmed.values()):
             # Turning a function's events off and on brings back its disabled lines. ``restart_events`` would do that
             # too, but also for other tools, such as coverage.
-            MONITORING.set_local_events(self._tool_id, code, MONITORING.events.NO_EVENTS)
-            MONITORING.set_local_events(self._tool_id, code, MONITORING.events.LINE)
-
-    @contextmanager
-    def watching(self, run: WatchedRun) -> Iterator[None]:
-        """Watch a run that has its thread to itself, on any Python."""
-        tracer = None
-        if not self.start_monitoring():  # With sys.monitoring, all threads are watched already.
-            tracer = ThreadTracer(self, run)
-        try:
-            yield
-        finally:
-            if tracer is not None:
-                tracer.stop()
-            self.end(run)
+            monitoring.set_local_events(self.tool_id, code, monitoring.events.NO_EVENTS)
+            monitoring.set_local_events(self.tool_id, code, monitoring.events.LINE)
 
     def end(self, run: WatchedRun) -> None:
         try:
@@ -123,7 +101,7 @@ class Watch:
         except OUR_BUGS as exc:
             self.on_bug(exc, run.task)
 
-    def has_sites(self, frame: FrameType) -> bool:
+    def _has_sites(self, frame: FrameType) -> bool:
         """Return whether a function is the project's, and has lines to visit."""
         try:
             if not (self.rules.project.owns(frame) and may_change_state(frame.f_code)):
@@ -134,7 +112,7 @@ class Watch:
             return False
         return function is not None and bool(function.sites_by_line)
 
-    def visit(self, frame: FrameType, line: int) -> bool:
+    def _visit(self, frame: FrameType, line: int) -> bool:
         """Look at a line that is about to run. Return whether it stays armed."""
         code_id = id(frame.f_code)
         function = self._functions.get(code_id)
@@ -173,21 +151,21 @@ class Watch:
     def _on_start(self, code: CodeType, offset: int) -> Any:
         """Arm a function's lines at its first call. DISABLE tells sys.monitoring not to report its later calls."""
         watched_frame = sys._getframe(1)
-        if self.has_sites(watched_frame):
-            MONITORING.set_local_events(self._tool_id, code, MONITORING.events.LINE)
-        return MONITORING.DISABLE
+        if self._has_sites(watched_frame):
+            monitoring.set_local_events(self.tool_id, code, monitoring.events.LINE)
+        return monitoring.DISABLE
 
     def _on_line(self, code: CodeType, line: int) -> Any:
         """Visit a line. DISABLE tells sys.monitoring not to report this line again."""
         watched_frame = sys._getframe(1)
-        stays_armed = self.visit(watched_frame, line)
+        stays_armed = self._visit(watched_frame, line)
         if stays_armed:
             return None
         # Only the lines of sites spend any budget. Other lines never have to be armed again.
         is_line_of_site = (id(code), line) in self._spent_budget
         if is_line_of_site:
             self._disarmed[id(code)] = code
-        return MONITORING.DISABLE
+        return monitoring.DISABLE
 
     def on_bug(self, exc: Exception, where: str) -> None:
         """Log the first error of the watch itself. Its message is left out, because it could hold a task's data."""
@@ -199,77 +177,6 @@ class Watch:
             return
         self._has_warned = True
         logger.warning("Cannot watch %s for shared state (%s). No task is affected", where, type(exc).__name__)
-
-
-class ThreadTracer:
-    """Traces the calling thread for one run with ``sys.settrace``, where ``sys.monitoring`` is not available.
-
-    A thread has only one trace function. If coverage or a debugger has set one, all events are passed on to it.
-    """
-
-    def __init__(self, watch: Watch, run: WatchedRun) -> None:
-        self._watch = watch
-        self._run = run
-        self._events_left = math.inf if watch.is_thorough else run.max_events
-        self._is_project_file: dict[str, bool] = {}
-        # The key is the code's id, because copies of a function in different files compare equal.
-        self._has_sites: dict[int, bool] = {}
-        self._kept_alive: list[CodeType] = []  # so that Python does not reuse those ids
-        self._tracer = self._on_call  # It has to outlive its use: see ThreadFollower.
-        self._previous_tracer: Any = sys.gettrace()
-        # If a watched task calls another one eagerly, the outer run's tracer serves both.
-        owner_of_previous = getattr(self._previous_tracer, "__self__", None)
-        is_inside_watched_run = type(owner_of_previous) is ThreadTracer
-        if not is_inside_watched_run:
-            sys.settrace(self._tracer)
-
-    def stop(self) -> None:
-        if sys.gettrace() is self._tracer:  # Otherwise a debugger has taken over.
-            sys.settrace(self._previous_tracer)
-
-    def _on_call(self, frame: FrameType, event: str, argument: Any) -> Any:
-        """Handle the start of a function. Return the function that is to get the events of its lines, or None."""
-        other_line_tracer = None
-        if self._previous_tracer is not None:
-            other_line_tracer = self._previous_tracer(frame, event, argument)
-            if sys.gettrace() is self._previous_tracer:  # Coverage installs itself again whenever it is called.
-                sys.settrace(self._tracer)
-
-        code = frame.f_code
-        is_project = self._is_project_file.get(code.co_filename)  # None for a file that is new to us
-        # Most calls are in libraries, so this shortcut counts them without the cost of calling ``_count_event``.
-        # The last event must not take the shortcut, because only ``_count_event`` stops the tracing.
-        if is_project is False and self._events_left > 1:
-            self._events_left -= 1
-            return other_line_tracer
-        self._count_event()
-        if is_project is None:
-            is_project = self._watch.rules.project.owns(frame)
-            self._is_project_file[code.co_filename] = is_project
-        if not is_project:
-            return other_line_tracer
-
-        if id(code) not in self._has_sites:
-            self._kept_alive.append(code)
-            self._has_sites[id(code)] = self._watch.has_sites(frame)
-        # Lines are counted even in a function without sites. Tracing slows a long loop down, and has to end there.
-        return partial(self._on_event, other_line_tracer, self._has_sites[id(code)])
-
-    def _on_event(self, other_line_tracer: Any, has_sites: bool, frame: FrameType, event: str, argument: Any) -> None:
-        self._count_event()
-        if has_sites and event == "line":
-            self._watch.visit(frame, frame.f_lineno)
-        if other_line_tracer is not None:
-            other_line_tracer(frame, event, argument)
-
-    def _count_event(self) -> None:
-        """Stop tracing when the run has used up its events."""
-        self._events_left -= 1
-        if self._events_left == 0:
-            # The rest of the run goes unseen, unless it is examined: then the comparison still covers it.
-            if not self._run.is_examined:
-                self._run.is_conclusive = False
-            self.stop()
 
 
 def thread_waits() -> int:

@@ -1,4 +1,4 @@
-"""An examination finds the habits that share state, and passes the harmless ones. CI repeats this on Python 3.11."""
+"""An examination finds the habits that share state, and passes the harmless ones. CI repeats this on Python 3.12."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ def check_tasks(folder: Path, module: str, **environ: str) -> dict[str, Hazard]:
     found = {}
     for task in ast.parse(source).body:
         if ast.unparse(task).startswith(("@app.task", "@shared_task")):
-            is_conclusive, hazards = results[f"{module}.{task.name}"]
+            is_complete, hazards = results[f"{module}.{task.name}"]
             if place := ast.get_docstring(task):
                 assert [Hazard(*each).expression for each in hazards] == [place], task.name
                 found[task.name] = Hazard(*hazards[0])
             else:
-                assert (is_conclusive, hazards) == (True, []), task.name
+                assert (is_complete, hazards) == (True, []), task.name
     return found
 
 
@@ -53,15 +53,27 @@ def test_hazards_and_harmless_habits(tmp_path: Path) -> None:
     assert f"compared.py:{line}." in found["running_total"].text
     without_line = found["log_level"]
     assert "changes compared.logger.level in run after run. All tasks" in without_line.text
-    assert without_line.cure.endswith("add compared.logger.level to [worker] shared_places")
+    assert without_line.cure(has_settings=True).endswith("add compared.logger.level to [worker] shared_places")
+    assert "shared_places" not in without_line.cure(has_settings=False)
 
 
 def test_ordered_ids_and_the_shared_loop_are_harmless_but_their_lookalikes_are_not(tmp_path: Path) -> None:
     found = check_tasks(tmp_path, "remembered")
-    assert "give each run its own object" in found["timestamp_of_the_project"].cure
-    in_library = found["library_with_a_global_of_its_own"]
-    assert in_library.cure.startswith(f"add the line 'shared_places = {in_library.expression}' to [worker], but only")
-    assert "green runs would get each other's" in in_library.cure
+    assert "give each run its own object" in found["timestamp_of_the_project"].cure(has_settings=True)
+    cure = found["library_with_a_global_of_its_own"].cure(has_settings=True)
+    assert cure.startswith("add mimetypes._db to [worker] shared_places, but only")
+    assert "green runs would get each other's" in cure
+
+
+def test_the_threads_of_a_run_are_followed_but_no_others(tmp_path: Path) -> None:
+    check_tasks(tmp_path, "threads")
+
+
+def test_only_a_global_session_is_shared(tmp_path: Path) -> None:
+    hazard = check_tasks(tmp_path, "sessions")["in_global"]
+    assert "uses the SQLAlchemy Session or Connection sessions.session, at " in hazard.text
+    assert "use a scoped_session" in hazard.cure(has_settings=True)
+    assert "greenworker: shared" not in hazard.cure(has_settings=True)
 
 
 @pytest.mark.full
@@ -113,17 +125,11 @@ def test_locks_in_the_local_memory_cache(tmp_path: Path) -> None:
 def test_state_that_is_left_in_a_pooled_connection(tmp_path: Path, postgresql_url: str) -> None:
     found = check_tasks(tmp_path, "returned_connections", POSTGRESQL=postgresql_url.partition("?")[0])
     assert "counts on getting the same one for execute(), at " in found["lock_across_commits"].text
-    assert "greenworker: shared" not in found["lock_across_commits"].cure
+    assert "greenworker: shared" not in found["lock_across_commits"].cure(has_settings=True)
 
 
 def test_examination_bears_other_runs_threads_and_time_limits(tmp_path: Path) -> None:
-    run_program(tmp_path, "examiner")
-
-
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="later versions collect garbage only between instructions")
-@pytest.mark.parametrize("tracer", ["follow_thread", "trace_run"])
-def test_tracing_can_end_inside_a_finalizer(tmp_path: Path, tracer: str) -> None:
-    run_program(tmp_path, "collected_tracer", tracer, PYTHONMALLOC="debug")
+    run_program(tmp_path, "promises")
 
 
 def test_an_exception_can_leave_a_greenlet_that_is_older_than_the_run(tmp_path: Path) -> None:

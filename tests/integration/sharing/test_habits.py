@@ -21,6 +21,7 @@ TASKS = [node for node in ast.parse(HABITS).body if ast.unparse(node).startswith
 EXPECTED = sorted((task.name, ast.get_docstring(task)) for task in TASKS if ast.get_docstring(task))
 # These two refresh a value in every run, which only the comparison of state reports.
 REFRESHES = re.compile(r"Task habits\.(expiring_token|objects_are_freed_on_time) changes ")
+TOOL = ("-I", "greenworker.watch.celery_worker")
 PYTEST = ("-m", "pytest", "--watch-shared-state", "-p", "no:cacheprovider")
 
 
@@ -31,6 +32,16 @@ def check_findings(output: str) -> None:
     assert re.search(rf"swap_that_never_runs saves .*habits\.py:{saving_line}\. ", output)
     assert "secret" not in output
     assert "Cannot watch" not in output
+
+
+def check_log(output: str) -> None:
+    """Only a worker reports a lock, and it names each task in which it has found nothing."""
+    output, locks = re.subn(r".*habits.swap_under_a_lock waits while it holds habits.guard.*", "", output)
+    assert locks == 1
+    check_findings(output)
+    clean = re.findall(r"Task habits\.(\w+) has been examined: no shared state was found in 5 runs", output)
+    reported = {*dict(EXPECTED), *REFRESHES.findall(output), "swap_under_a_lock"}
+    assert clean == [task.name for task in TASKS if task.name not in reported]
 
 
 def python(folder: Path, *arguments: str) -> tuple[int, str]:
@@ -47,32 +58,28 @@ def project(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.parametrize("place", ["green", "child"])
-def test_worker_watches_an_installed_project(open_scene: OpenScene, place: str) -> None:
-    if place == "green" and sys.version_info < (3, 12):
-        pytest.skip("green runs are watched from Python 3.12 on")
+def test_a_child_examines_an_installed_project(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis", app="habits")
     (installed := scene.folder / "site-packages").mkdir()
     (installed / "habits.py").write_text(HABITS)
-    arguments = ("-c", "1", "-l", "INFO") if place == "child" else ("-P", "gevent", "--thread-safe")
+    arguments = ["-c", "1", *TOOL]
     with scene.worker(arguments=arguments, environ={"PYTHONPATH": str(installed)}) as worker:
         for task in TASKS:
-            for number in range(4):
+            for number in range(5):
                 scene.run(f"habits.{task.name}", f"secret {number} of {task.name}")
-    output, locks = re.subn(r".*habits.swap_under_a_lock waits while it holds habits.guard.*", "", worker.output)
-    assert locks == (place == "child")
-    check_findings(output)
+    check_log(worker.output)
 
 
 def test_celerys_prefork_worker(open_scene: OpenScene, project: Path) -> None:
     scene = open_scene("redis", results="redis")
     environ = {"CELERY_BROKER_URL": scene.url, "CELERY_RESULT_BACKEND": scene.results_url}
-    arguments = ["-c", "1", "-I", "greenworker.watch.celery_worker"]
+    arguments = ["-c", "1", *TOOL]
     with CeleryWorker(project, "habits", environ, arguments, pool="prefork") as worker:
         for task in TASKS:
-            for number in range(4):
+            for number in range(5):
                 scene.run(f"habits.{task.name}", f"secret {number} of {task.name}")
-    check_findings(worker.output)
+    check_log(worker.output)
+    assert "shared_places" not in worker.output
 
 
 def test_pytest_fails_on_findings_and_coverage_misses_nothing(project: Path) -> None:

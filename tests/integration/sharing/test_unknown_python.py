@@ -1,11 +1,10 @@
-"""What a worker does on a Python whose bytecode it cannot read."""
+"""The tool says so if it cannot watch, because silence would look like a clean result."""
 
 import platform
 
 import pytest
 
-from tests.support.execution.advice import proposal, report
-from tests.support.execution.billing import billing, burst
+from tests.integration.sharing.test_habits import PYTEST, python
 from tests.support.programs import load_program
 
 pytestmark = pytest.mark.full
@@ -13,24 +12,25 @@ pytestmark = pytest.mark.full
 WARNING = f"Cannot read the code of tasks on Python {platform.python_version()}:"
 
 
-@pytest.fixture
-def scene(open_scene):
-    scene = open_scene("redis", results="redis")
+@pytest.mark.parametrize("changed", ["STORE_ATTR", "STORE_GLOBAL"])
+def test_a_worker_runs_its_tasks_with_one_warning(open_scene, changed):
+    scene = open_scene("redis", results="redis", app="search")
     (scene.folder / "sitecustomize.py").write_text(load_program("sharing/other_python"))
-    return scene
-
-
-@pytest.mark.parametrize("changed", ["STORE_ATTR", "get_instructions"])
-def test_nothing_is_examined_or_proposed_for_green_threads(scene, changed):
-    with billing(scene, environ={"CHANGED": changed}) as worker:
-        assert worker.pid not in burst(scene, "notify")
-        assert report(scene)["tasks"]["tests.notify"]["suits"] == "unknown"
-        assert "isolation = green" not in proposal(scene)
+    (scene.folder / "search.py").write_text(load_program("sharing/search"))
+    arguments = ["--children", "1", "-I", "greenworker.watch.celery_worker"]
+    with scene.worker(arguments=arguments, environ={"CHANGED": changed}) as worker:
+        for _ in range(6):
+            scene.run("search.fetch")
     assert worker.output.count(WARNING) == 1
+    assert "has been examined" not in worker.output
     assert "Traceback" not in worker.output
 
 
-def test_a_thread_safe_project_runs_green_with_a_warning(scene):
-    with billing(scene, "--thread-safe", environ={"CHANGED": "STORE_GLOBAL"}) as worker:
-        assert set(burst(scene, "notify")) == {worker.pid}
-    assert worker.output.count(WARNING) == 1
+def test_pytest_says_that_other_tools_occupy_the_monitoring(tmp_path):
+    occupy = "import sys\nfor tool in 3, 4: sys.monitoring.use_tool_id(tool, 'other')"
+    (tmp_path / "sitecustomize.py").write_text(occupy)
+    (tmp_path / "search.py").write_text(load_program("sharing/search"))
+    (tmp_path / "test_search.py").write_text("import search\ndef test(): search.build()")
+    _, output = python(tmp_path, *PYTEST)
+    assert "1 passed" in output
+    assert "sys.monitoring. No task is watched" in output

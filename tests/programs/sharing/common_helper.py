@@ -3,8 +3,12 @@
 import itertools
 import time
 
-from greenworker.watch.shared_state.examination import Examiner
-from greenworker.watch.shared_state.source import ProjectCode
+from celery import Celery
+
+from greenworker.watch.celery_runs import CeleryWatch
+
+app = Celery(fixups=())
+watch = CeleryWatch(in_tests=False)
 
 
 class Client:
@@ -18,11 +22,20 @@ def call(client, customer):
 
 
 clients = {task: itertools.cycle([Client()]) for task in ("mail", "billing")}
-examiner = Examiner(ProjectCode([__name__]))
-found = set()
+
+
+@app.task(name="mail")
+def mail(customer):
+    call(next(clients["mail"]), customer)
+
+
+@app.task(name="billing")
+def billing(customer):
+    call(next(clients["billing"]), customer)
+
+
 for number in range(5):
-    for task, own_clients in clients.items():
-        with examiner.examining(task, is_warm=number > 0):
-            call(next(own_clients), f"customer {number}")
-        found.update((task, hazard.expression) for hazard in examiner.result.hazards)
+    for task in mail, billing:
+        task.apply([f"customer {number}"]).get()
+found = {(hazard.task, hazard.expression) for hazard in watch.hazards.all()}
 assert found == {("mail", "client.token"), ("billing", "client.token")}, found

@@ -201,6 +201,24 @@ def seeded(n):
 
 
 @app.task
+def working_directory(n):
+    """chdir()"""
+    os.chdir(os.curdir)
+
+
+@app.task
+def environment_through_a_library(n):
+    """os.environ['ftp_proxy']"""
+    with mock.patch.dict(os.environ, ftp_proxy="secret"):
+        pass
+
+
+@app.task
+def environment_that_is_set_up_once(n):
+    os.environ.update(dict.fromkeys(["OMP_NUM_THREADS"], "7"))
+
+
+@app.task
 def default_timeout(n):
     """getdefaulttimeout()"""
     socket.setdefaulttimeout(100 + n)

@@ -1,23 +1,23 @@
-"""Examines each task of a module up to five times, and writes the last results to ``results.json``."""
+"""Runs each task of a module up to five times, as a worker's process would, and writes ``results.json``."""
 
 import importlib
 import json
 import sys
 from pathlib import Path
 
-from greenworker.watch.shared_state.examination import Examiner
-from greenworker.watch.shared_state.source import ProjectCode
+from greenworker.watch.celery_runs import CeleryWatch
 
+watch = CeleryWatch(in_tests=False)
+watch.shared_places = ["service.level", "compared.tokens"]
 module = importlib.import_module(sys.argv[1])
-examiner = Examiner(ProjectCode([module.__name__]), cleared=["service.level", "compared.tokens"])
 results = {}
 for name, task in sorted(module.app.tasks.items()):
     if name.startswith("celery."):
         continue
     for number in range(1, 6):
-        with examiner.examining(name, is_warm=number > 1):
-            task.apply([7 if name.endswith("_in_a_burst") else number]).get()
-        results[name] = examiner.result
-        if examiner.result[1]:
+        task.apply([7 if name.endswith("_in_a_burst") else number]).get()
+        if watch.examinations[name].is_over:
             break
+    hazards = [each for each in watch.hazards.all() if each.task == name]
+    results[name] = watch.examinations[name].is_complete, hazards
 Path("results.json").write_text(json.dumps(results))

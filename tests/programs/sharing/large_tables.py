@@ -5,9 +5,12 @@ import functools
 import time
 import tracemalloc
 
-from greenworker.watch.shared_state.examination import Examiner
-from greenworker.watch.shared_state.source import ProjectCode
+from celery import Celery
 
+from greenworker.watch.celery_runs import CeleryWatch
+
+app = Celery(fixups=())
+watch = CeleryWatch(in_tests=False)
 ITEMS = 300_000  # a list of them takes 2.4 MB
 
 
@@ -26,23 +29,24 @@ tables = [kind(numbers) for kind in (set, tuple, collections.deque, dict.fromkey
 loaded = [{}]
 
 
-def look_up():
+@app.task
+def look_up(grows):
     time.sleep(0.001)
-    return remembered(1), tables, loaded
-
-
-examiner = Examiner(ProjectCode(["__main__"]))
-for number in range(4):
-    loaded[0] = {}
-    with examiner.examining("look_up", is_warm=number > 0):
-        look_up()
+    remembered(len(tables))
+    if grows:
         loaded[0].update(tables[3])  # it was small at the start of the run
+    if not tracemalloc.is_tracing():
         tracemalloc.start()
+
+
+look_up.apply([False]).get()  # A first run has no snapshot.
+for _ in range(2):
+    tracemalloc.stop()
+    loaded[0] = {}
+    look_up.apply([True]).get()
     _, after_run = tracemalloc.get_traced_memory()
     tracemalloc.reset_peak()
-    with examiner.examining("look_up", is_warm=True):
-        look_up()
+    look_up.apply([False]).get()
     _, in_whole_run = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
     assert max(after_run, in_whole_run) < 1_500_000, (after_run, in_whole_run)
-assert examiner.result == (True, []), examiner.result
+assert watch.examinations[look_up.name].is_complete, watch.hazards.all()

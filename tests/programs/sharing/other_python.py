@@ -1,4 +1,4 @@
-"""As ``sitecustomize``, makes Python look like a later release: CHANGED names an instruction or a function of dis."""
+"""As ``sitecustomize``, makes Python look like a later release: CHANGED names an instruction that it renames."""
 
 import dis
 import opcode
@@ -12,5 +12,3 @@ if changed in dis.opmap:
     dis.opname[number] = f"NEW_{changed}"
     if hasattr(dis, "_all_opname"):
         dis._all_opname[number] = f"NEW_{changed}"
-elif changed:
-    delattr(dis, changed)

@@ -1,5 +1,6 @@
-"""A project whose tasks wait for files, so that a test decides which runs overlap."""
+"""A project for workers that load the tool. A task with a gate waits for that file, so that its runs can overlap."""
 
+import logging
 import os
 import time
 from pathlib import Path
@@ -7,45 +8,46 @@ from pathlib import Path
 from celery import Celery
 
 app = Celery()
-customer = rates = status = theme = None
+logger = logging.getLogger("search")
+customer = theme = token = None
 
 
 class Index:
     name = "live"
 
 
-clients = [Index()]
-
-
-def hold(gate):
+def hold(gate=None):
     if gate:
         Path(f"{gate}-reached").touch()
         while not Path(gate).exists():
             time.sleep(0.01)
-    time.sleep(0.1)
+    time.sleep(0.002)
 
 
-def index_objects(index, name, gate):
+def index_objects(index, name):
     usual = index.name
     if name:
         index.name = name
-    hold(gate)
+    hold()
     if name:
         index.name = usual
 
 
-@app.task(bind=True)
-def build(self, retries=0):
-    index_objects(Index, None, None)
-    if self.request.retries < retries:
-        raise self.retry(countdown=0)
+@app.task
+def build():
+    index_objects(Index, None)
+    return os.getpid()
+
+
+@app.task(isolation="green")
+def build_in_green():
+    index_objects(Index, None)
     return os.getpid()
 
 
 @app.task
-def reindex(name, before, gate):
-    hold(before)
-    index_objects(Index, name, gate)
+def build_eagerly():
+    return build.apply().get()
 
 
 @app.task
@@ -53,30 +55,19 @@ def bill(name, gate=None):
     global customer
     customer = name
     hold(gate)
-    return os.getpid()
 
 
 @app.task
-def refresh(gate):
-    global rates, status
-    status = "refreshing"
-    earlier, fetched = rates, {"EUR": 1}
-    rates = fetched
-    hold(gate)
-    if not rates:
-        rates = earlier
-    status = "idle"
-    return os.getpid()
+def refresh(value):
+    global token
+    token = value
 
 
 @app.task
-def borrow(name):
-    client = clients.pop()
-    client.user = name
-    hold(None)
-    client.user = None
-    clients.append(client)
-    return os.getpid()
+def debug():
+    logger.setLevel(logging.DEBUG)
+    hold()
+    logger.setLevel(logging.INFO)
 
 
 @app.task
@@ -84,19 +75,17 @@ def render(is_preview):
     global theme
     if is_preview:
         theme = "draft"
-        hold(None)
+        hold()
         theme = None
-    return os.getpid()
 
 
 @app.task
-def export(name, gate=None):
-    os.environ["REGION"] = name
-    hold(gate)
-    return os.getpid()
+def fetch(fails=False):
+    hold()
+    if fails:
+        raise ConnectionError
 
 
 @app.task
-def fetch():
-    hold(None)
-    return os.getpid()
+def always_fails():
+    raise ConnectionError

@@ -1,10 +1,12 @@
 """An exception leaves a greenlet that was suspended before the examination, as Playwright's is at a time limit."""
 
 import greenlet
-import pytest
+from celery import Celery
 
-from greenworker.watch.shared_state.examination import Examiner
-from greenworker.watch.shared_state.source import ProjectCode
+from greenworker.watch.celery_runs import CeleryWatch
+
+app = Celery(fixups=())
+watch = CeleryWatch(in_tests=False)
 
 
 def dispatch():
@@ -18,5 +20,11 @@ def serve():
 
 dispatcher = greenlet.greenlet(serve)
 dispatcher.switch()
-with Examiner(ProjectCode(())).examining("task", is_warm=False), pytest.raises(TimeoutError):
+
+
+@app.task
+def resume():
     dispatcher.switch()
+
+
+assert type(resume.apply().result) is TimeoutError

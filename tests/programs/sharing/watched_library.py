@@ -14,6 +14,8 @@ runs = []
 values_read = Counter()
 watch = Watch(ProjectCode([os.environ["WATCHED"]]), lambda: runs[-1] if runs else None)
 watch.is_thorough = True
+assert watch.take_tool_id()
+watch.start()
 
 
 def read_and_count(frame, name, default):
@@ -29,10 +31,9 @@ objects.read_variable = read_and_count
 def pytest_runtest_call():
     runs.append(WatchedRun("test", watch.count_run("test"), object, lambda hazard: None))
     try:
-        with watch.watching(runs[-1]):
-            return (yield)
+        return (yield)
     finally:
-        runs.pop()
+        watch.end(runs.pop())
 
 
 def pytest_terminal_summary(terminalreporter):
