@@ -14,13 +14,12 @@ from socketserver import StreamRequestHandler
 
 import pytest
 
-from tests.support.celery_compat.advice import ask_doctor, examine
 from tests.support.celery_compat.celery_versions import install
-from tests.support.execution.isolation import isolation_of
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
 from tests.support.servers.postgres import Postgres
 from tests.support.servers.web_services import LATENCY, Api
+from tests.support.watch.worker_log import TOOL, examine
 from tests.support.worker import REPOSITORY, Worker
 
 HTTP = ("urllib", "requests", "httpx", "aiohttp", "botocore", "openai", "stripe")
@@ -108,15 +107,6 @@ def create_orders(postgresql: Postgres) -> None:
     postgresql.execute("GRANT ALL ON library_orders, library_orders_id_seq TO PUBLIC")
 
 
-def check_advice(scene: Scene, names: dict[str, str]) -> None:
-    """Have the tasks examined in children. Only a connection for each run may speak against green threads."""
-    examine(scene, dict.fromkeys(names.values(), new_customer), timeout=480.0)
-    assert isolation_of(scene)["shared_state"] == []
-    advice = ask_doctor(scene)
-    assert advice.suits == {name: "process" if name in UNPOOLED else "green" for name in names.values()}
-    assert advice.green.isdisjoint(UNPOOLED)
-
-
 def check_backlog(scene: Scene, worker: Worker, names: dict[str, str], subtests: pytest.Subtests) -> None:
     """Send the tasks of all libraries at once. Each must be right, and each library must let green runs overlap."""
     sent = {
@@ -143,8 +133,8 @@ def test_libraries_suit_green_threads_and_are_right_there(
     with serving(Api) as api, serving(Mailbox) as mailbox:
         environ = environ_of(scene, database, api, mailbox)
         files = {"shop.py": load_program("common_libraries/shop")}
-        with Worker(scene.folder, app="shop", files=files, environ=environ):
-            check_advice(scene, NAMES)
+        with Worker(scene.folder, app="shop", files=files, arguments=["-c", "1", *TOOL], environ=environ) as worker:
+            assert examine(scene, worker, NAMES.values(), new_customer) == dict.fromkeys(NAMES.values(), "")
         with Worker(scene.folder, app="shop", ini=LIMITS, arguments=GREEN, environ=environ) as worker:
             check_backlog(scene, worker, NAMES, subtests)
 
@@ -174,10 +164,10 @@ def test_thirty_clients_suit_green_threads_and_their_hazards_are_found(
         environ = environ_of(scene, postgresql_session.url(), api, mailbox)
         environ["PYTHONPATH"] = os.pathsep.join(map(str, [scene.folder, REPOSITORY, packages]))
         options = {"app": "sdks", "files": files, "environ": environ, "start_timeout": 120.0}
-        with Worker(scene.folder, **options):
-            check_advice(scene, names)
-            examine(scene, dict.fromkeys(hazards, new_customer), until="shares")
-            findings = isolation_of(scene)["shared_state"]
+        with Worker(scene.folder, arguments=["-c", "1", *TOOL], **options) as worker:
+            assert examine(scene, worker, names.values(), new_customer) == dict.fromkeys(names.values(), "")
+            findings = examine(scene, worker, hazards, new_customer)
         with Worker(scene.folder, ini=LIMITS, arguments=GREEN, **options) as worker:
             check_backlog(scene, worker, names, subtests)
-    assert {each["task"]: each["expression"] for each in findings} == hazards
+    for name, place in hazards.items():
+        assert f" {place} in " in findings[name]

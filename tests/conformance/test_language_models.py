@@ -9,13 +9,12 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.celery_compat.advice import ask_doctor, examine
 from tests.support.celery_compat.celery_versions import install
-from tests.support.execution.isolation import isolation_of
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
 from tests.support.servers.language_model import environ_for, serving_model
 from tests.support.speed import at_most
+from tests.support.watch.worker_log import TOOL, examine
 from tests.support.worker import REPOSITORY, Worker
 
 LIBRARIES = (
@@ -71,10 +70,9 @@ def run_backlog(scene: Scene, name: str, seconds: float) -> list[dict[str, float
 @pytest.mark.parametrize("library", TASKS)
 def test_library_suits_green_threads(open_scene: OpenScene, library: str) -> None:
     scene = open_scene("redis", results="redis")
-    with worker_with(scene, library):
-        examine(scene, dict.fromkeys(names_of(library), new_prompt))
-        assert isolation_of(scene)["shared_state"] == []
-        assert ask_doctor(scene).suits == dict.fromkeys(names_of(library), "green")
+    names = names_of(library)
+    with worker_with(scene, library, "-c", "1", *TOOL) as worker:
+        assert examine(scene, worker, names, new_prompt) == dict.fromkeys(names, "")
 
 
 @pytest.mark.parametrize("library", TASKS)
@@ -88,12 +86,10 @@ def test_thread_safe_library_runs_a_backlog_at_once(open_scene: OpenScene, libra
             shortest = min(run["ended"] - run["began"] for run in runs)
             whole = max(run["ended"] for run in runs) - min(run["began"] for run in runs)
             at_most(whole - shortest, MODEL_SECONDS, f"seconds that the backlog of {name} took beyond one run")
-        assert isolation_of(scene)["shared_state"] == []
 
 
 def test_task_that_reads_the_shared_trace_of_llama_index_is_reported(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis")
-    with worker_with(scene, "llama_index"):
-        examine(scene, {"with_llama_index.reads_the_trace": new_prompt}, until="shares")
-        (finding,) = isolation_of(scene)["shared_state"]
-    assert finding["expression"].endswith("._trace_map")
+    with worker_with(scene, "llama_index", "-c", "1", *TOOL) as worker:
+        (finding,) = examine(scene, worker, ["with_llama_index.reads_the_trace"], new_prompt).values()
+    assert "._trace_map in run after run" in finding

@@ -14,6 +14,7 @@ import pytest
 from tests.support.celery_compat.celery_worker import CeleryWorker
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene
+from tests.support.watch.worker_log import TOOL
 from tests.support.worker import environment
 
 HABITS = load_program("sharing/habits")
@@ -21,7 +22,6 @@ TASKS = [node for node in ast.parse(HABITS).body if ast.unparse(node).startswith
 EXPECTED = sorted((task.name, ast.get_docstring(task)) for task in TASKS if ast.get_docstring(task))
 # These two refresh a value in every run, which only the comparison of state reports.
 REFRESHES = re.compile(r"Task habits\.(expiring_token|objects_are_freed_on_time) changes ")
-TOOL = ("-I", "greenworker.watch.celery_worker")
 PYTEST = ("-m", "pytest", "--watch-shared-state", "-p", "no:cacheprovider")
 
 
@@ -111,6 +111,15 @@ def test_pytest_passes_if_the_tasks_that_share_are_isolated(project: Path) -> No
     assert "have isolation = process: habits.buffer\n" in output
     assert "too rarely to judge: habits.a_global\n" in output
     assert "Have not run: habits.accepted," in output
+
+
+@pytest.mark.full
+def test_pytest_says_if_other_tools_occupy_the_monitoring(project: Path) -> None:
+    occupy = "import sys\nfor tool in 3, 4: sys.monitoring.use_tool_id(tool, 'other')"
+    (project / "sitecustomize.py").write_text(occupy)
+    _, output = python(project, *PYTEST)
+    assert "2 passed" in output
+    assert "sys.monitoring. No task is watched" in output
 
 
 def test_djangos_runner_extends_the_projects_own(project: Path) -> None:

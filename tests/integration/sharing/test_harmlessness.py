@@ -14,6 +14,7 @@ import pytest
 from tests.support.celery_compat.celery_versions import install
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene
+from tests.support.watch.worker_log import TOOL
 from tests.support.worker import REPOSITORY, environment
 
 TESTS = """
@@ -65,7 +66,7 @@ def test_in_pytest(tmp_path: Path, module: str) -> None:
 def test_in_a_child(open_scene: OpenScene, module: str) -> None:
     scene = open_scene("redis", results="redis", app=module)
     places, environ = write_project(scene.folder, module)
-    with scene.worker(arguments=["-c", "1", "-I", "greenworker.watch.celery_worker"], environ=environ) as worker:
+    with scene.worker(arguments=["-c", "1", *TOOL], environ=environ) as worker:
         for name in places:
             for number in range(5):
                 scene.run(name, number)

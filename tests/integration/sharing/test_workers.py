@@ -11,10 +11,10 @@ from tests.support.celery_compat.celery_worker import CeleryWorker
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
+from tests.support.watch.worker_log import TOOL
 from tests.support.worker import Worker
 
 SEARCH = load_program("sharing/search")
-TOOL = ("-I", "greenworker.watch.celery_worker")
 GREEN_TASKS = "green tasks are not examined"
 
 

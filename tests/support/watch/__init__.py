@@ -1,0 +1,1 @@
+"""Helpers for the tests of the tool that finds shared state."""
