@@ -1,1 +1,0 @@
-"""Helpers for the tests of the tool that finds shared state."""
