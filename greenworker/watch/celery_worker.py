@@ -23,7 +23,7 @@ class WorkerWatch(CeleryWatch):
         super().__init__(in_tests=False)
         self._greenworker_pid: int | None = None  # None in Celery's worker
         self._has_met_threads = False
-        celery_signals.celeryd_after_setup.connect(self._on_logging_set_up, weak=False)
+        celery_signals.worker_ready.connect(self._on_ready, weak=False)
         # Only greenworker's worker sends these two.
         signals.worker_init.connect(self._on_greenworker_init, weak=False)
         signals.worker_process_init.connect(self._on_greenworker_process_init, weak=False)
@@ -55,7 +55,8 @@ class WorkerWatch(CeleryWatch):
             task,
         )
 
-    def _on_logging_set_up(self, **_: Any) -> None:
+    def _on_ready(self, **_: Any) -> None:
+        """Say why nothing is watched. At import, logging is not set up yet."""
         if self.warning:
             logger.warning("%s", self.warning)
 
