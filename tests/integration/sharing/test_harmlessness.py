@@ -39,7 +39,8 @@ def write_project(folder: Path, module: str) -> tuple[dict[str, str | None], dic
     tasks = [node for node in ast.parse(source).body if ast.unparse(node).startswith("@app.task")]
     path = [folder, REPOSITORY]
     if "import numpy" in source:
-        path.append(install("numpy-packages", ["numpy"], 250.0))
+        # Each Python needs its own build, and the tool takes code outside "*-packages" for the project's.
+        path.append(install(f"numpy-{sys.implementation.cache_tag}-packages", ["numpy"], 250.0))
     places = {f"{module}.{task.name}": ast.get_docstring(task) for task in tasks}
     return places, {"PYTHONPATH": os.pathsep.join(map(str, path))}
 
