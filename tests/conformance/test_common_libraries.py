@@ -35,7 +35,7 @@ SDKS = [
 BACKLOG = 20  # tasks for each library
 UNPOOLED = (NAMES["psycopg"], NAMES["psycopg2"])  # these open a connection for each run
 LIMITS = {f"limit {name}": {"max_running": BACKLOG} for name in UNPOOLED}
-GREEN = ["--thread-safe", "-c", "auto"]
+GREEN = ["--thread-safe", "-c", "100"]
 
 
 class Server(ThreadingHTTPServer):
