@@ -14,6 +14,7 @@ import pytest
 from tests.support.celery_compat.celery_worker import CeleryWorker
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene
+from tests.support.watch.worker_log import TOOL
 from tests.support.worker import environment
 
 HABITS = load_program("sharing/habits")
@@ -33,6 +34,16 @@ def check_findings(output: str) -> None:
     assert "Cannot watch" not in output
 
 
+def check_log(output: str) -> None:
+    """Only a worker reports a lock, and it names each task in which it has found nothing."""
+    output, locks = re.subn(r".*habits.swap_under_a_lock waits while it holds habits.guard.*", "", output)
+    assert locks == 1
+    check_findings(output)
+    clean = re.findall(r"Task habits\.(\w+) has been examined: no shared state was found in 5 runs", output)
+    reported = {*dict(EXPECTED), *REFRESHES.findall(output), "swap_under_a_lock"}
+    assert clean == [task.name for task in TASKS if task.name not in reported]
+
+
 def python(folder: Path, *arguments: str) -> tuple[int, str]:
     command = [sys.executable, *arguments]
     env = environment(folder, {})
@@ -47,32 +58,28 @@ def project(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.parametrize("place", ["green", "child"])
-def test_worker_watches_an_installed_project(open_scene: OpenScene, place: str) -> None:
-    if place == "green" and sys.version_info < (3, 12):
-        pytest.skip("green runs are watched from Python 3.12 on")
+def test_a_child_examines_an_installed_project(open_scene: OpenScene) -> None:
     scene = open_scene("redis", results="redis", app="habits")
     (installed := scene.folder / "site-packages").mkdir()
     (installed / "habits.py").write_text(HABITS)
-    arguments = ("-c", "1", "-l", "INFO") if place == "child" else ("-P", "gevent", "--thread-safe")
+    arguments = ["-c", "1", *TOOL]
     with scene.worker(arguments=arguments, environ={"PYTHONPATH": str(installed)}) as worker:
         for task in TASKS:
-            for number in range(4):
+            for number in range(5):
                 scene.run(f"habits.{task.name}", f"secret {number} of {task.name}")
-    output, locks = re.subn(r".*habits.swap_under_a_lock waits while it holds habits.guard.*", "", worker.output)
-    assert locks == (place == "child")
-    check_findings(output)
+    check_log(worker.output)
 
 
 def test_celerys_prefork_worker(open_scene: OpenScene, project: Path) -> None:
     scene = open_scene("redis", results="redis")
     environ = {"CELERY_BROKER_URL": scene.url, "CELERY_RESULT_BACKEND": scene.results_url}
-    arguments = ["-c", "1", "-I", "greenworker.watch.celery_worker"]
+    arguments = ["-c", "1", *TOOL]
     with CeleryWorker(project, "habits", environ, arguments, pool="prefork") as worker:
         for task in TASKS:
-            for number in range(4):
+            for number in range(5):
                 scene.run(f"habits.{task.name}", f"secret {number} of {task.name}")
-    check_findings(worker.output)
+    check_log(worker.output)
+    assert "shared_places" not in worker.output
 
 
 def test_pytest_fails_on_findings_and_coverage_misses_nothing(project: Path) -> None:
@@ -104,6 +111,15 @@ def test_pytest_passes_if_the_tasks_that_share_are_isolated(project: Path) -> No
     assert "have isolation = process: habits.buffer\n" in output
     assert "too rarely to judge: habits.a_global\n" in output
     assert "Have not run: habits.accepted," in output
+
+
+@pytest.mark.full
+def test_pytest_says_if_other_tools_occupy_the_monitoring(project: Path) -> None:
+    occupy = "import sys\nfor tool in 3, 4: sys.monitoring.use_tool_id(tool, 'other')"
+    (project / "sitecustomize.py").write_text(occupy)
+    _, output = python(project, *PYTEST)
+    assert "2 passed" in output
+    assert "sys.monitoring. No task is watched" in output
 
 
 def test_djangos_runner_extends_the_projects_own(project: Path) -> None:
