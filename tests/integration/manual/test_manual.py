@@ -32,8 +32,8 @@ PAGES = [
 WITH_CODE = [page for page in PAGES if not all(block.excuse for block in blocks(page))]
 # The last release's pages whose examples have changed, each with words of its upgrade step
 UPGRADE_STEPS = {
-    "docs/how-to/cpu-bound.md": "The reply of `inspect isolation",
-    "docs/how-to/logging.md": "A Celery project logs at WARNING",
+    "docs/explanation/isolation.md": "`concurrency = auto`",
+    "docs/getting-started/from-celery.md": "`concurrency = auto`",
 }
 
 
