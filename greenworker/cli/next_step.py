@@ -127,9 +127,8 @@ def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Pro
     if waiting and setup.has_threads_pool and setup.baseline > 1:
         yield Proposal(section, {}, LEAVE_THREADS)
         return
-    if not (waiting and setup.may_grow):
-        seen = NO_CANDIDATE if setup.may_grow else "the worker's pool, -c 1 or max_tasks_per_child = 1 asks for that"
-        yield Proposal(section, {}, f"The concurrency stays as it is, because {seen}")
+    if reason := _reason_to_stay(workers, tasks):
+        yield Proposal(section, {}, f"The concurrency stays as it is, because {reason}")
         return
     # A task of which ``per_core`` runs fill a core computes for 1 / per_core of its time. From that follows how many
     # runs of the present mix of tasks fill a core, and so how many processes WANTED_GAIN times the concurrency needs.
@@ -146,6 +145,19 @@ def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Pro
         yield _processes(setup, processes, per_core)
 
 
+def _reason_to_stay(workers: Sequence[Setup], tasks: Sequence[TaskSummary]) -> str:
+    """Return why these workers would gain nothing from running more of these green tasks at once, or ""."""
+    if not workers[0].may_grow:
+        return "the worker's pool, -c 1 or max_tasks_per_child = 1 asks for that"
+    waiting = [task for task in tasks if task.per_core]
+    if not waiting:
+        return NO_CANDIDATE
+    turns_one_green = any(task.facts.in_children for task in waiting)
+    if not (turns_one_green or any(setup.has_been_full for setup in workers)):
+        return "the worker has always had a free slot"
+    return ""
+
+
 def _concurrency(setup: Setup, present: int, fills_cores: int) -> Proposal:
     """Propose a number of tasks at once, with the children that go with it."""
     section = _worker_section(setup)
@@ -158,7 +170,7 @@ def _concurrency(setup: Setup, present: int, fills_cores: int) -> Proposal:
         values["autoscale"] = ""
     if setup.children_follow_slots:
         values["children"] = present
-        seen += f". Switch on these lines together, or the other tasks could start {count:,} child processes"
+        seen += f". Switch on children too, or the other tasks could start {count:,} child processes"
     vouching = f"You vouch that {consent.services_take(count)}. {consent.CHECK_SERVICES}"
     if not setup.is_prefork:
         vouching += ". A race between runs also becomes more likely"

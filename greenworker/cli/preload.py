@@ -29,8 +29,6 @@ logger = logging.getLogger(__name__)
 
 # Imported on demand elsewhere, because a single process may do without them
 LAZY_MODULES = (
-    "greenworker.execution.isolation.advice.self_check",
-    "greenworker.execution.isolation.advice.state_watch",
     "greenworker.execution.scheduling.gates.child",
     "greenworker.worker.child",
 )

@@ -78,6 +78,7 @@ def _setup(node: Node) -> Setup:
         name=node.settings.worker_name,
         baseline=worker.slots.maximum,
         is_prefork=baseline.is_prefork,
+        has_been_full=node.vitals.holds.has_been_full,
         has_autoscale=worker.autoscale is not None,
         children_follow_slots=node.vitals.isolation.children_follow_slots,
         recycles_children=bool(worker.max_tasks_per_child or worker.max_memory_per_child),

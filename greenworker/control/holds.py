@@ -55,6 +55,7 @@ class Holds:
     def __init__(
         self, node: Node, timer: Timer, isolation: IsolationView, count: Callable[[Sequence[str]], Mapping[str, int]]
     ) -> None:
+        self.has_been_full = False  # whether a sample has found all slots taken
         self._node = node
         self._timer = timer
         self._isolation = isolation
@@ -73,6 +74,7 @@ class Holds:
     def _sample(self) -> None:
         self._timer.call_later(SAMPLE_INTERVAL, self._sample)
         now = time.monotonic()
+        self.has_been_full |= self._node.pool.busy >= self._node.settings.worker.slots.maximum
         self._held = {stats: held for stats, held in self._held.items() if now < held.seen_at + MAX_GAP}
         for stats in list(self._node.scheduler.statistics.by_name.values()):
             if (wait := self._wait_of(stats, now)) is not None:

@@ -100,7 +100,7 @@ class Vitals:
     def start(self, isolation: IsolationView) -> None:
         """Start recording, until the timer stops."""
         self.isolation = isolation
-        self._holds = Holds(self._node, self._timer, isolation, self._depths)
+        self.holds = Holds(self._node, self._timer, isolation, self._depths)
         self._points.append(_sample(Counter(), Counter()))
         self._timer.call_later(INTERVAL, self._record)
 
@@ -218,7 +218,7 @@ class Vitals:
             "queues": {queue: _queue_history(queue, points, taken, now) for queue in self._queues()},
             "tasks": self._tasks(ended),
             "leaks": self._leaks(),
-            "holds": [asdict(hold) for hold in self._holds.report()],
+            "holds": [asdict(hold) for hold in self.holds.report()],
             "swallowed": self._swallowed(now),
             "outages": self._outages(now),
             "failing_hosts": self._failing_hosts(now),

@@ -33,6 +33,7 @@ from greenworker.settings.named import (
     ISOLATIONS,
     KEEP_FAILED,
     HostSettings,
+    IsolationName,
     LimitSettings,
     PeriodicSettings,
     QueueSettings,
@@ -93,7 +94,7 @@ class TaskSettings:
     )
     isolation: str = setting(
         GREEN,
-        Choice(ISOLATIONS),
+        IsolationName(ISOLATIONS),
         "Where tasks run. With green, they run in the worker's own process. With process, they run in child "
         "processes, one task at a time in each. See docs/explanation/isolation.md.",
         flags=("--isolation",),

@@ -36,6 +36,16 @@ KEEP_FAILED = DurationOrNo(Duration(minimum=units.SECOND, maximum=MAX_KEEP_FAILE
 
 
 @record
+class IsolationName(Choice):
+    """One of ISOLATIONS."""
+
+    def parse(self, text: str) -> str:
+        if text.lower() == "auto":
+            raise ValueError(f"{self.expected}. Leave it out to let the kind of project decide")
+        return Choice.parse(self, text)
+
+
+@record
 class ScheduleText:
     """The schedule of a periodic task (see greenworker/schedules.py)."""
 
@@ -175,7 +185,7 @@ class TaskPatternSettings:
     """
 
     isolation: str | None = optional(
-        Choice(ISOLATIONS),
+        IsolationName(ISOLATIONS),
         "Where these tasks run: see [task] isolation.",
         default_note="the task's own, else [task] isolation",
     )

@@ -130,9 +130,9 @@ class WorkerSettings:
     )
     memory_budget: int | None = optional(
         Size(units.MIB, 1_024 * units.GIB),
-        "The memory that the worker may use in total, counting its child processes and the programs that tasks start. "
-        "Unless children is set, child processes beyond one per core start only while it has room. It does not limit "
-        "green tasks, and no task is killed for exceeding it. See docs/reference/processes.md.",
+        "Unless children is set, child processes beyond one per core start only while the worker uses less memory "
+        "than this, counting its children and the programs that tasks start. It does not limit green tasks, and no "
+        "task is killed for exceeding it. See docs/reference/processes.md.",
         default_note="three quarters of the cgroup's limit, or else half of the memory available at startup",
     )
     observe_calls: bool = setting(

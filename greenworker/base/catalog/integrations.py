@@ -6,7 +6,7 @@ ASGIREF = Versions("asgiref", "3.6", "3.14")
 DJANGO = Versions("django", "4.1", "6.1")
 HTTPX = Versions("httpx", "0.23", "0.29")
 HTTPX2 = Versions("httpx2", "2.0", "2.19")
-REDIS = Versions("redis", "4.3", "8.2")
+REDIS = Versions("redis", "4.6", "8.2")
 
 # Reasons that several rows have
 CAUGHT = "Tasks catch their errors, so their outcomes do not show an overload."
@@ -250,7 +250,7 @@ ROWS = (
         reason=WAITS_IN_C,
         upstream=("https://github.com/grpc/grpc/pull/14561",),
         loss=BLOCKS,
-        code="integrations/grpc.py execution/isolation/advice/obstacles.py",
+        code="integrations/grpc.py",
         tested=Versions("grpcio", "1.62", "1.86"),
         patches={"grpc._cython.cygrpc": "AioChannel AioServer"},
         private_names={
@@ -291,10 +291,10 @@ ROWS = (
         reason="It needs `select.epoll`, which patching removes.",
         upstream=("https://github.com/python-trio/trio/pull/2928",),
         loss="trio fails with an obscure error: give its tasks isolation = process",
-        code="integrations/trio.py execution/isolation/advice/obstacles.py",
+        code="integrations/trio.py",
         tested=Versions("trio", "0.27", "0.35"),
         patches={"trio._core._io_epoll": "select"},
-        optional_names={"trio._core": "_entry_queue _io_epoll"},
+        optional_names={"trio._core": "_io_epoll"},
     ),
     Row(
         name="certificates",

@@ -277,7 +277,7 @@ def _print_restart(path: Path, changes: Sequence[Proposal], commands: Sequence[s
         print("After your review, restart the worker in its usual directory with:")
     print("\n".join(map(one_line, commands)))
     for each in left_out:
-        print(f"That leaves out {each}, which would override the file. Keep it if you leave its line behind the #.")
+        print(f"That leaves out {each}, which would override the file. Keep it unless you switch on its line there.")
     if any(MASK in each for each in commands):
         print(f"Put your secret in the place of {MASK}.")
 

@@ -16,14 +16,15 @@ OVERLAP = (
     "connection of its own, forks, or crashes the process"
 )
 CHECK_OVERLAP = (
-    "To check that, read its code, and run its tests with pytest --watch-shared-state, or a worker with "
-    "-I greenworker.watch.celery_worker"
+    "To check that, read its code with the full list in docs/explanation/isolation.md, and run its tests with pytest "
+    "--watch-shared-state, or a worker with -I greenworker.watch.celery_worker"
 )
 SEPARATE = "that no task counts on sharing a global, a cache in memory or a lock with all other runs"
 CHECK_SEPARATE = "To check that, look for the globals that one task fills and another reads"
 CHECK_SERVICES = (
     "To check that, look up the limits of the hosts that greenworker inspect services lists, and of your database. "
-    "State a lower one as max_running in [host NAME], because a refused call is lost unless its task retries"
+    "If one takes fewer, set max_running in its [host NAME], or in [limit TASK] for anything but HTTP and SMTP. A "
+    "refused call is lost unless its task retries"
 )
 
 

@@ -66,6 +66,7 @@ class Setup:
     processes: int | None = None
     cores: int = 1
     is_prefork: bool = False
+    has_been_full: bool = False  # all its slots have been taken at some time
     has_autoscale: bool = False
     children_follow_slots: bool = False  # a higher concurrency would also start more of them
     recycles_children: bool = False  # by max_tasks_per_child or max_memory_per_child

@@ -128,7 +128,7 @@ def test_the_commands_show_where_each_name_runs_and_why(shop):
     assert re.search(r"shop.steps .* too few runs +process +unknown", report)
     assert not re.search(r"clean|\[task ", report)
     places = shop.run_with_workers("inspect", "isolation", "--timeout", "5s").stdout
-    assert re.search(r"shop.deliver, .*shop.steps +children +the project was written for prefork", places)
+    assert re.search(r"shop.deliver, .*shop.steps.* +children +the project was written for prefork", places)
     assert re.search(r"shop.compute, shop.nap +children +isolation = process", places)
     assert re.search(r"shop.green_steps +green +isolation = green", places)
     top = shop.run_with_workers("top", "--timeout", "5s").stdout

@@ -23,7 +23,7 @@ SETUP = {
     "cores": 4,
     "variables": [],
     "default_files": [],
-    **dict.fromkeys(("is_prefork", "may_grow", "children_follow_slots"), True),
+    **dict.fromkeys(("is_prefork", "may_grow", "children_follow_slots", "has_been_full"), True),
 }
 GROW = {"concurrency": 100, "children": 8}
 WAITING = {
@@ -99,6 +99,7 @@ def test_an_outage_is_one_burst(runs, bursts):
         ([{"processes": 1}], 3, {**GROW, "concurrency": 24, "processes": 4}),  # as in an installed service
         ([{"baseline": 4, "processes": 2}], 3, {**GROW, "concurrency": 12}),
         ([{"baseline": 20, "processes": 2}], 3, {}),
+        ([{"has_been_full": False}], 100, {}),
         ([{"has_autoscale": True}], 100, {**GROW, "autoscale": ""}),
         ([{}], None, {}),
         ([{"may_grow": False}], 3, {}),
@@ -157,6 +158,13 @@ def test_each_line_that_needs_consent_is_behind_a_mark_and_below_what_the_owner_
         assert re.search(r"vouch .*\. To check that, ", comment.replace("\n# ", " "))
     assert "your services take 80 calls at once" in text.replace("\n# ", " ")
     assert "leak" not in text
+
+
+def test_a_task_that_turns_green_gets_a_concurrency_even_without_a_backlog():
+    assert written(with_waiting_task(setup={"has_been_full": False}))[1]["worker"] == {
+        "concurrency": "100",
+        "children": "8",
+    }
 
 
 def test_the_operators_children_stay_and_their_recycling_is_part_of_what_is_vouched_for():

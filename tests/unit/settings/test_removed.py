@@ -20,7 +20,7 @@ NUMBER = "expected a number, because the worker does not search for one. Set the
         ("[worker]\nwatch_shared_state = no", {}, "the worker examines no tasks. Delete it"),
         ("[task shop.*]\nbegins_green = yes", {}, "it is now called thread_safe"),
         ("", {"GREENWORKER_TASK_BEGINS_GREEN": "yes"}, "it is now called thread_safe"),
-        ("[task]\nisolation = auto", {}, "green"),
+        ("[task]\nisolation = auto", {}, "Leave it out to let the kind of project decide"),
     ],
 )
 def test_a_file_or_a_variable_is_refused_even_if_a_flag_overrides_it(tmp_path, ini, environ, advice):
