@@ -159,7 +159,7 @@ def _describe_url_error(exc: Exception) -> str:
     if isinstance(exc, ValueError):
         return "invalid URL: expected scheme://user:password@host:port/vhost"
     if isinstance(exc, ImportError):
-        advice = "; for Redis, install greenworker[redis]" if exc.name == "redis" else ""
+        advice = "; for Redis, install greenworker[redis]" if exc.name in ("redis", "packaging") else ""
         return f"its transport needs a package that is not installed: {exc.name or exc}{advice}"
     return "kombu has no such transport; greenworker is built for amqp://, redis://, postgresql:// and sqlite://"
 

@@ -92,11 +92,6 @@ def identity_of(message: TaskMessage) -> Identity:
     return message.id
 
 
-WAITING = Stage.WAITING
-SUBMIT = Move.SUBMIT
-START = Move.START
-
-
 class IllegalStageError(RuntimeError):
     """A move is not allowed in the request's current stage."""
 

@@ -53,7 +53,7 @@ from greenworker.execution.middleware.hooks import HookRunner
 from greenworker.execution.middleware.release import worker_releases
 from greenworker.execution.middleware.start_context import StartContext
 from greenworker.execution.outcome import Requeued, Revoked, Succeeded
-from greenworker.execution.request import START, SUBMIT, Request
+from greenworker.execution.request import Move, Request
 from greenworker.green import native
 from greenworker.green.backends import is_patched
 from greenworker.green.cpu_wait import CoreWait, cpu_wait
@@ -325,8 +325,8 @@ class ChildWorker:
         delivery.fetched_from = fetched_from
         request_class = resolve(task.Request, task, "Request") if task.Request else Request
         request: Request = request_class(message, task, delivery, time.monotonic(), job.acks_late)
-        request.move(SUBMIT)
-        request.move(START)
+        request.move(Move.SUBMIT)
+        request.move(Move.START)
         self._handoff.restore(request, job.state)
         return request
 

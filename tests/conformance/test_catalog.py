@@ -14,13 +14,12 @@ from tests.support.worker import Worker
 
 # A worker with the locked versions, or with one of the pools, does not need these.
 NOT_ALWAYS_PATCHED = {
-    *("redis:Connection.read_response", "redis:Connection.send_packed_command"),  # redis-py 4
     "psycopg.waiting:wait_connect",  # eventlet
     "threading:_start_new_thread",
     "threading:_start_joinable_thread",
     *("_thread:start_new_thread", "multiprocessing.connection:wait", "billiard.connection:wait"),  # eventlet
 }
-ONLY_IN_CHILDREN = {"multiprocessing.process:BaseProcess.start", "os:openpty", "threading:Thread.start"}
+ONLY_IN_CHILDREN = {"threading:Thread.start"}
 
 
 def words(*tables):
@@ -91,7 +90,7 @@ def test_a_live_worker_has_the_patches_of_the_catalog_and_no_others(pool, tmp_pa
         in_worker = client.send_task("proj.in_worker").get(timeout=60)
         in_child = client.send_task("proj.in_child").get(timeout=60)
     print(f"{in_worker['count']} patches in the worker, and {in_child['count']} in a child")
-    unknown = {*in_worker["unknown"], *in_child["unknown"]} - {"threading:_trace_hook"}  # from threading.settrace
+    unknown = {*in_worker["unknown"], *in_child["unknown"]}
     assert not unknown, f"add these to the patches of a row in greenworker/base/catalog: {unknown}"
     assert "Cannot adapt" not in worker.output
     if pool == "gevent":

@@ -98,11 +98,13 @@ def test_a_projects_lock_is_left_alone(tmp_path: Path) -> None:
 @pytest.mark.packages
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="this greenlet does not support Python 3.14")
-def test_constraints_keep_a_greenlet_that_the_newest_gevent_rejects(tmp_path: Path) -> None:
+def test_constraints_keep_a_greenlet_that_is_too_old(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     pip(tmp_path, "install", "greenlet==3.1.1")
     installed = tmp_path / "installed.txt"
     installed.write_text(pip(tmp_path, "list", "--format=freeze", "--exclude", "greenworker"))
-    pip(tmp_path, "install", "--no-compile", "--constraint", str(installed), *requirements())
+    with pytest.raises(subprocess.CalledProcessError):
+        pip(tmp_path, "install", "--no-compile", "--constraint", str(installed), *requirements())
+    assert "conflict" in capfd.readouterr().err
     assert "greenlet==3.1.1" in pip(tmp_path, "freeze").split()
 
 

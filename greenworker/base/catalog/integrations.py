@@ -173,7 +173,6 @@ ROWS = (
         tested=REDIS,
         patches={
             "redis:BlockingConnectionPool": "get_connection",
-            "redis:Connection": "read_response send_packed_command",
             "redis:ConnectionPool": "get_connection release",
             "redis.asyncio:ConnectionPool": "get_available_connection",
         },
@@ -206,7 +205,7 @@ ROWS = (
         reason=WAITS_IN_C,
         loss=BLOCKS,
         code="integrations/psycopg2.py",
-        tested=Versions("psycopg2-binary", "2.9.5", "2.9"),
+        tested=Versions("psycopg2-binary", "2.9.9", "2.9"),
         patches={"psycopg2": "connect"},
         private_names={"psycopg2": "_psycopg"},
     ),
@@ -220,7 +219,7 @@ ROWS = (
         upstream=("https://github.com/PyMySQL/mysqlclient/pull/285",),
         loss=BLOCKS,
         code="integrations/mysql.py",
-        tested=Versions("mysqlclient", "2.1", "2.3"),
+        tested=Versions("mysqlclient", "2.2", "2.3"),
         patches={
             "MySQLdb.connections:Connection": (
                 "__init__ affected_rows autocommit close commit escape_string insert_id literal ping query rollback "

@@ -172,7 +172,7 @@ def _check_package(url: str, section: str) -> None:
     """Raise an error if redis is not installed. ``section`` is the settings section that ``url`` comes from."""
     if importlib.util.find_spec("redis") is not None:
         return
-    needs = "needs a package that is not installed: redis (pip install 'redis>=5')"
+    needs = "needs a package that is not installed: redis (pip install 'redis>=5' packaging)"
     if section == "results":
         raise SettingsError([f"[results] url: a store in Redis {needs}"])
     raise BrokerError(f"{section} {mask_url(url)}: its transport {needs}")

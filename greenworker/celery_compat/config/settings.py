@@ -1,6 +1,6 @@
 """Merges a Celery project's settings into greenworker's. INI files, the environment and the command line override them.
 
-The tables classify every setting of Celery 5.5 to 5.7, and a test checks them against Celery itself. ``report`` uses
+The tables classify every setting of Celery 5.6 to 5.7, and a test checks them against Celery itself. ``report`` uses
 them to explain a project's settings. In a name, * is a wildcard.
 """
 

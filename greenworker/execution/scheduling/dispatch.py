@@ -26,7 +26,7 @@ from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware.base import MiddlewareStack
 from greenworker.execution.outcome import Revoked
-from greenworker.execution.request import SUBMIT, WAITING, Identity, Move, Request, Stage
+from greenworker.execution.request import Identity, Move, Request, Stage
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.running import RunningTasks
 from greenworker.execution.scheduling.gates.base import Divert
@@ -148,7 +148,7 @@ class Dispatcher:
             elif message.eta is not None and message.eta > now:
                 self._defer(request, (message.eta - now).total_seconds())
                 return
-        request.move(SUBMIT)
+        request.move(Move.SUBMIT)
         if self._park_for_turn is not None and self._park_for_turn(request):
             return
         self._submit(request)  # even if it is dropped: storing that result may block, which only a slot may do
@@ -242,7 +242,7 @@ class Dispatcher:
 
     def _cancel_pending(self, matches: Callable[[Request], bool]) -> Iterator[Request]:
         """Cancel and yield the waiting and deferred requests that match. The caller must settle each."""
-        for request in self._ledger.at(WAITING):
+        for request in self._ledger.at(Stage.WAITING):
             if matches(request) and self._scheduler.remove(request):
                 yield request
         for request in self._ledger.at(Stage.DEFERRED):
@@ -405,12 +405,12 @@ class Dispatcher:
 
     def prefetched(self) -> Counter[str]:
         """Count the requests that are due but have not started, by queue."""
-        return Counter(request.delivery.queue for request in self._ledger.at(WAITING))
+        return Counter(request.delivery.queue for request in self._ledger.at(Stage.WAITING))
 
     def demand(self) -> Counter[str]:
         """Count the requests that run or could run now, by queue, without those that wait for a cluster-wide rate."""
         counts: Counter[str] = Counter()
-        for request in self._ledger.at(Stage.RUNNING, WAITING):
+        for request in self._ledger.at(Stage.RUNNING, Stage.WAITING):
             waits_for_shared_rate = self._rates.is_shared(request.name) and self._scheduler.waits_for(request) is RATE
             if not waits_for_shared_rate:
                 counts[request.delivery.queue] += 1

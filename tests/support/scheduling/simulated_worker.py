@@ -449,7 +449,7 @@ class Worker:
     def _make_child_gate(self) -> Gate:
         return ChildGate(
             names={HELD},
-            pool=SimpleNamespace(acquire=lambda: SimpleNamespace()),
+            pool=SimpleNamespace(acquire=SimpleNamespace),
             allowance=SimpleNamespace(children=lambda: 2, update=lambda now: None),
             timer=self.world.timer,
             restart=None,

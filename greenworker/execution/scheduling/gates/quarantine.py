@@ -34,7 +34,7 @@ from greenworker.base.clock import Timer, TimerEntry
 from greenworker.broker.task_stores import StartLog, StartRecord, dead_process, is_alive, this_process
 from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.outcome import Outcome, Rejected
-from greenworker.execution.request import WAITING, Request
+from greenworker.execution.request import Request, Stage
 from greenworker.execution.scheduling.gates.base import Answer, Gate, Suspend
 from greenworker.execution.scheduling.pacer import Batch
 from greenworker.execution.scheduling.stats import TaskStats
@@ -127,7 +127,7 @@ class PoisonDetector(Gate, Middleware):
             self._presume_poison(history)
         else:
             history.alone = False
-        if request.stage is WAITING:
+        if request.stage is Stage.WAITING:
             self._resume(request)
         else:  # it was requeued or revoked meanwhile
             self.on_release(request)

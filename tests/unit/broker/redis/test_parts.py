@@ -287,7 +287,7 @@ def test_lease_status_is_parsed_from_reply() -> None:
 def test_missing_redis_package_is_reported_by_each_entry_point(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "redis", None)  # as if it were not installed
     url, connecting = "redis://h", ConnectionOptions()
-    told = r"package that is not installed: redis \(pip install 'redis>=5'\)"
+    told = r"package that is not installed: redis \(pip install 'redis>=5' packaging\)"
     with pytest.raises(BrokerError, match=told):
         open_any([url], connecting)
     with pytest.raises(BrokerError, match=told):

@@ -11,7 +11,7 @@ import pytest
 from greenworker.broker.task_stores import StartRecord, is_alive, this_process
 from greenworker.errors import BrokerError
 from greenworker.execution.outcome import Rejected, Succeeded
-from greenworker.execution.request import SUBMIT, Move, Request
+from greenworker.execution.request import Move, Request
 from greenworker.execution.scheduling.gates.quarantine import (
     ISOLATION_TIME,
     MAX_SERIAL_SUSPECTS,
@@ -70,7 +70,7 @@ class Process:
 
     def take(self, task_id: str) -> Request:
         request = make_request(app=APP, task_id=task_id, redelivered=True)
-        request.move(SUBMIT)
+        request.move(Move.SUBMIT)
         self.submit(request)
         return request
 
