@@ -11,6 +11,7 @@ from types import FrameType
 
 from celery import shared_task
 
+from benchmarks.profiling import avoid_profiler_crash
 from benchmarks.work import tally
 from greenworker.app.context import CURRENT
 
@@ -30,6 +31,7 @@ def on_event(frame: FrameType, event: str, argument: object) -> None:
 @shared_task(name="start_counting")
 def start_counting() -> None:
     time.sleep(SETTLE_DELAY)
+    avoid_profiler_crash()
     sys.setprofile(on_event)
     tally.end()
 

@@ -31,7 +31,7 @@ from greenworker.settings.ini import OWN_DROP_INS, SERVICE_DIRECTORY
 from greenworker.settings.named import GREEN, split_host
 from greenworker.settings.table import ROW_BY_NAME, SettingRow
 
-WANTED_GAIN = 4  # times the baseline; if fewer runs fit on a core, the core would be the limit
+WANTED_GAIN = 4  # times the present concurrency; if fewer runs fit on a core, the core would be the limit
 NO_CANDIDATE = "no task that could run green has so far been busy and mostly waited"
 WORKERS_DIFFER = (
     "The workers differ, so one file cannot set their concurrency. To let a worker run more green tasks at once, "

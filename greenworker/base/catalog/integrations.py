@@ -255,7 +255,6 @@ ROWS = (
         private_names={
             "grpc._cython.cygrpc": "AioChannel AioServer async_callback_func g_gevent_activated g_gevent_pool"
         },
-        optional_names={"grpc.aio": "_channel"},
     ),
     Row(
         name="pycurl",

@@ -46,7 +46,7 @@ CURSOR_TIMEOUT = 30.0  # seconds after which an unused cursor is dropped, becaus
 FRONT_EVERY = 8  # one in this many searches begins at the front of the queue again
 MAX_LOOK_AHEAD = 2_000  # messages
 HELD_AFTER = 2.0  # seconds after which a task that waits only for the event loop counts as held
-RETURN_AFTER = 0.2  # seconds for which an excess may wait, since a concurrency limit may be rising quickly
+RETURN_AFTER = 0.2  # seconds for which an excess may wait, since the gate that holds it may soon open
 URGENT_INTERVAL = 1.0  # seconds without a delivery, after which one message makes room for a more urgent one
 HAND_BACK_AFTER = 15.0  # seconds with too many messages, until they go back to a queue that is empty
 REPUBLISH_TIME = 5.0  # seconds for which such messages may still count as unsettled
@@ -208,7 +208,7 @@ class LookAhead:
         return True
 
     def _leaves_to_pacer(self, state: HeldQueue, held: Sequence[Backlog]) -> bool:
-        """Return whether one of several processes is to keep the order, while a concurrency limit may be rising."""
+        """Return whether one of several processes is to keep the order, while its gate may soon open."""
         if not self._keeps_order or self._now >= state.held_since + HELD_AFTER:
             return False
         return all(row.held_by is not RATE for row in held)  # those would add to the prefetch

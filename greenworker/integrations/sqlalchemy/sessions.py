@@ -1,4 +1,4 @@
-"""Notes which runs use each Session or Connection, for turns, rollbacks and the watch for shared state."""
+"""Notes which runs use each Session or Connection, for turns and rollbacks."""
 
 from __future__ import annotations
 

@@ -2,6 +2,7 @@ import sys
 from pathlib import Path
 
 import greenworker
+from benchmarks.profiling import avoid_profiler_crash
 from greenworker import App
 
 app = App("traced")
@@ -20,4 +21,5 @@ def plain():
     with open("entered", "a") as file:
         print(*sorted(entered), file=file)
     entered.clear()
+    avoid_profiler_crash()
     sys.setprofile(note)
