@@ -6,16 +6,18 @@ would become slow without noticing. The settings themselves refuse it in INI fil
 
 from __future__ import annotations
 
+import os
 import sys
 
 from greenworker.app.app import App
 from greenworker.errors import SettingsError
-from greenworker.settings.celery_defaults import AUTO_ORIGINS
+from greenworker.settings.celery_defaults import AUTO_FLAG, AUTO_ORIGINS
 from greenworker.settings.kinds import CHOOSE_SLOTS
 from greenworker.settings.model import Settings
 from greenworker.settings.named import GREEN
 
 FIRST_CELERY = (5, 7)  # that takes auto
+VARIABLE = "CELERY_WORKER_CONCURRENCY"  # which stands for the flag
 
 
 def check_auto_concurrency(settings: Settings, app: App | None) -> None:
@@ -23,10 +25,15 @@ def check_auto_concurrency(settings: Settings, app: App | None) -> None:
     origin = settings.origin("worker", "concurrency")
     if origin not in AUTO_ORIGINS:
         return
-    if reason := _reason_to_refuse(settings, app):
-        raise SettingsError(
-            [f"{origin}: expected a number, because auto means only one task per core, {reason}. {CHOOSE_SLOTS}"]
-        )
+    reason = _reason_to_refuse(settings, app)
+    if not reason:
+        return
+    where = str(origin)
+    if origin == AUTO_FLAG and os.environ.get(VARIABLE, "").lower() == "auto":
+        where = f"{VARIABLE}=auto"
+    raise SettingsError(
+        [f"{where}: expected a number, because auto means only one task per core, {reason}. {CHOOSE_SLOTS}"]
+    )
 
 
 def _reason_to_refuse(settings: Settings, app: App | None) -> str:

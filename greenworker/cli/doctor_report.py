@@ -36,6 +36,8 @@ def print_gain(found: Deployment, tasks: Sequence[TaskSummary], write_command: s
     elif waiting:
         console.print(f"{len(waiting)} busy task name(s) mostly wait. One core could run this many at once:")
         console.print(Group(*waiting[:MAX_EXPLAINED], indent=2))
+        if len(waiting) > MAX_EXPLAINED:
+            console.print(Group(f"and {len(waiting) - MAX_EXPLAINED} more; --json has each as per_core", indent=2))
         if at_once := {node.setup.baseline for node in found.facts.values() if node.setup}:
             most = " or ".join(f"{each:,}" for each in sorted(at_once))
             console.print(f"At present, a worker process runs at most {most} tasks at once.")

@@ -1,7 +1,7 @@
 """The settings and the command line that ``greenworker doctor --write`` proposes.
 
-Rule: the doctor measures, and the owner decides. A setting that can change an outcome is written behind a ``#``, with a
-comment on what the owner vouches for, and how to check it. As written, the file only lowers the load on a host.
+Rule: the doctor measures, and the owner decides. Each setting can change an outcome, so it is written behind a ``#``,
+with a comment on what the owner vouches for, and how to check it. As written, the file changes nothing.
 
 The file is added to the worker's present settings. Because only one section applies to a task, a new section repeats
 the values of the one that it hides.
@@ -22,6 +22,7 @@ from typing import NamedTuple
 from greenworker.base import patterns
 from greenworker.cli.output import one_line
 from greenworker.control.diagnosis import consent
+from greenworker.control.diagnosis.backlogs import CPU_BOUND
 from greenworker.control.diagnosis.costs import MIN_SHARE, summarize_costs
 from greenworker.control.diagnosis.facts import Setup
 from greenworker.control.diagnosis.losses import NOTABLE_SHARE
@@ -32,7 +33,7 @@ from greenworker.settings.named import GREEN, split_host
 from greenworker.settings.table import ROW_BY_NAME, SettingRow
 
 WANTED_GAIN = 4  # times the present concurrency; if fewer runs fit on a core, the core would be the limit
-NO_CANDIDATE = "no task that could run green has so far been busy and mostly waited"
+NO_CANDIDATE = "no task that may run green has been busy, and mostly waited for something other than a limit"
 WORKERS_DIFFER = (
     "The workers differ, so one file cannot set their concurrency. To let a worker run more green tasks at once, "
     "set its concurrency to what your services take, and its children to its present -c"
@@ -47,17 +48,13 @@ HEADER = """\
 
 
 class Proposal(NamedTuple):
-    """Without ``values``, it is only a remark. With a ``vouching`` or a ``doubt``, they are written behind a ``#``."""
+    """Without ``values``, it is only a remark."""
 
     section: str
     values: Mapping[str, object]
     seen: str
     vouching: str = ""  # what the owner vouches for, and how to check it
     doubt: str = ""  # why the lines cannot be used as they are
-
-    @property
-    def is_set(self) -> bool:
-        return not (self.vouching or self.doubt)
 
     @property
     def comment(self) -> str:
@@ -91,12 +88,12 @@ def propose(found: Deployment, tasks: Sequence[TaskSummary], findings: Sequence[
 
 
 def _cure(section: str, values: Mapping[str, object], seen: str) -> Proposal:
-    """Turn a finding's section into a proposal. In a child, a lock or a cache in memory stops working."""
+    """Turn a finding's section into a proposal. It moves a task to children, or limits the calls to a host."""
     if "isolation" in values:
-        return Proposal(
-            section, values, seen, f"With this line, you vouch {consent.SEPARATE}. {consent.CHECK_SEPARATE}"
-        )
-    return Proposal(section, values, seen)
+        vouching = f"With this line, you vouch {consent.SEPARATE}. {consent.CHECK_SEPARATE}"
+    else:
+        vouching = f"With these lines, you vouch {consent.WAITS_FOR_HOST}"
+    return Proposal(section, values, seen, vouching)
 
 
 def _worker_section(setup: Setup) -> str:
@@ -127,7 +124,7 @@ def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Pro
     if waiting and setup.has_threads_pool and setup.baseline > 1:
         yield Proposal(section, {}, LEAVE_THREADS)
         return
-    if reason := _reason_to_stay(workers, tasks):
+    if reason := _reason_to_stay(found, tasks):
         yield Proposal(section, {}, f"The concurrency stays as it is, because {reason}")
         return
     # A task of which ``per_core`` runs fill a core computes for 1 / per_core of its time. From that follows how many
@@ -136,36 +133,51 @@ def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Pro
     per_core = round(sum(seconds for seconds, _ in waiting) / cpu_seconds)
     processes = setup.processes or 1
     present = setup.baseline * processes
+    has_been_full = any(each.has_been_full for each in workers)
     wanted = min(setup.cores, present, math.ceil(WANTED_GAIN * present / per_core))
-    has_more_processes = processes == 1 and wanted > 1 and not _has_full_cores(found)
+    is_busy = has_been_full or _has_busy_loop(found)
+    has_more_processes = is_busy and processes == 1 and wanted > 1 and not _has_full_cores(found)
     if has_more_processes:
         processes = wanted
-    yield _concurrency(setup, present, fills_cores=per_core * processes)
+    yield _concurrency(setup, present, fills_cores=per_core * processes, has_been_full=has_been_full)
     if has_more_processes:
         yield _processes(setup, processes, per_core)
 
 
-def _reason_to_stay(workers: Sequence[Setup], tasks: Sequence[TaskSummary]) -> str:
-    """Return why these workers would gain nothing from running more of these green tasks at once, or ""."""
+def _reason_to_stay(found: Deployment, tasks: Sequence[TaskSummary]) -> str:
+    """Return why these workers should not run more of these green tasks at once, or ""."""
+    workers = setups(found)
     if not workers[0].may_grow:
         return "the worker's pool, -c 1 or max_tasks_per_child = 1 asks for that"
     waiting = [task for task in tasks if task.per_core]
     if not waiting:
         return NO_CANDIDATE
-    turns_one_green = any(task.facts.in_children for task in waiting)
-    if not (turns_one_green or any(setup.has_been_full for setup in workers)):
+    if any(task.facts.in_children for task in waiting):  # it turns green now, which gains nothing without slots
+        return ""
+    names = {task.name for task in waiting}
+    reports = [each for node in found.vitals.values() for each in (*node.outages.values(), *node.swallowed.values())]
+    if any(names.intersection(each.tasks) and not each.is_one_of_many for each in reports):
+        return "a service has lately refused calls"
+    if not (any(setup.has_been_full for setup in workers) or _has_busy_loop(found)):
         return "the worker has always had a free slot"
     return ""
 
 
-def _concurrency(setup: Setup, present: int, fills_cores: int) -> Proposal:
+def _has_busy_loop(found: Deployment) -> bool:
+    """Return whether a worker has filled its core. It then leaves slots free, however long its backlog is."""
+    return any(node.cpu >= CPU_BOUND for name, node in found.vitals.items() if name in found.facts)
+
+
+def _concurrency(setup: Setup, present: int, fills_cores: int, *, has_been_full: bool) -> Proposal:
     """Propose a number of tasks at once, with the children that go with it."""
     section = _worker_section(setup)
-    count = consent.proposed_concurrency(present, fills_cores)
+    count = consent.proposed_concurrency(present if has_been_full else 0, fills_cores)
     if count <= present:
         return Proposal(section, {}, f"The concurrency stays as it is, because {present:,} at once are enough")
     values: dict[str, object] = {"concurrency": count}
     seen = f"The worker runs up to {present:,} tasks at once, and has the CPU time for about {fills_cores:,} green ones"
+    if count > fills_cores:
+        seen += ". A higher number leaves room for slower calls"
     if setup.has_autoscale:
         values["autoscale"] = ""
     if setup.children_follow_slots:
@@ -233,8 +245,7 @@ def as_ini(proposals: Sequence[Proposal], found: Deployment) -> str:
         if header not in lines:
             lines += ["", header]
         lines += [f"# {line}" for line in textwrap.wrap(one_line(each.comment), 110, break_on_hyphens=False)]
-        mark = "" if each.is_set else "#"
-        lines += [f"{mark}{key} = {value}".rstrip() for key, value in each.values.items()]
+        lines += [f"#{key} = {value}".rstrip() for key, value in each.values.items()]
         present, _ = _present_values(each, found)
         if kept := [f"{key} = {value}" for key, value in present.items() if key not in each.values]:
             lines += ["# From the section that has applied so far:", *kept]

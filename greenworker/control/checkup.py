@@ -36,6 +36,7 @@ from greenworker.settings.secrets import MASK, has_password, mask_url
 from greenworker.settings.table import ROW_BY_NAME, ROWS
 
 MAX_TASKS = 500
+NOTABLE_WAIT = 0.2  # of a run, for one call under [host PATTERN]
 LONG_BLOCK = 2.0  # seconds; one such block is enough
 SECRET_FLAG = re.compile(r"--[\w-]*(password|secret|token|api-key|dsn)")  # a project may add flags of its own
 
@@ -180,13 +181,19 @@ def _tasks(node: Node, names: Sequence[str]) -> dict[str, TaskFacts]:
 
 
 def measured_tasks(node: Node, names: Sequence[str]) -> dict[str, TaskFacts]:
-    """Return where these task names run, each with its typical run."""
+    """Return where these task names run, each with its typical run, and with the limit that holds its calls back."""
     tasks: dict[str, TaskFacts] = node.vitals.isolation.tasks(names)
     for costs in summarize_costs([node.costs.totals()]):
         facts = tasks.get(costs.name)
-        if facts is not None and not facts.in_children:  # a child measures its own runs
+        if facts is None:
+            continue
+        if not facts.in_children:  # a child measures its own runs
             blocks = node.loop_watch.blocks.own_times.get(costs.name) or RunTimes()
-            tasks[costs.name] = replace(facts, typical_run=typical_green_run(costs, blocks))
+            facts = replace(facts, typical_run=typical_green_run(costs, blocks))
+        slowest_host = next(iter(costs.hosts), "")
+        notable = NOTABLE_WAIT * costs.seconds / max(1, costs.runs)
+        section = node.scheduler.statistics.host_waits.limiting_section(slowest_host, notable)
+        tasks[costs.name] = replace(facts, limiting_section=section)
     return tasks
 
 

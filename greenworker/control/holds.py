@@ -18,9 +18,16 @@ from dataclasses import dataclass
 from greenworker.base.clock import Timer
 from greenworker.control.checkup import deployment_flags, measured_tasks
 from greenworker.control.diagnosis.behavior import runs_per_core
-from greenworker.control.diagnosis.costs import summarize_costs
 from greenworker.control.diagnosis.facts import TaskFacts
-from greenworker.control.diagnosis.holds import CHILD_COUNT, DOCTOR, IN_CHILDREN, ONE_AT_A_TIME, SLOTS, describe_hold
+from greenworker.control.diagnosis.holds import (
+    CHILD_COUNT,
+    DOCTOR,
+    IN_CHILDREN,
+    ONE_AT_A_TIME,
+    SLOTS,
+    describe_hold,
+    with_new_file,
+)
 from greenworker.control.diagnosis.vitals import Hold
 from greenworker.control.node import IsolationView, Node
 from greenworker.execution.scheduling import waits
@@ -109,7 +116,7 @@ class Holds:
                 self._logged.add(hold.task)
                 finding = describe_hold(hold)
                 command = shlex.join([*DOCTOR.split(), *deployment_flags(sys.argv[1:])])
-                fix = finding.fix.replace(DOCTOR, command).replace("\n", " ")
+                fix = with_new_file(finding.fix).replace(DOCTOR, command).replace("\n", " ")
                 logger.warning("Task %s. Fix: %s", finding.text, fix)
 
     def _find(self, lasting: Mapping[TaskStats, HeldName]) -> list[Hold]:
@@ -119,11 +126,9 @@ class Holds:
         if not queues:
             return []
         depths = self._count(queues)
-        costs = {each.name: each for each in summarize_costs([self._node.costs.totals()])}
         settings = self._node.settings
         processes = settings.worker.processes or 1
         children = self._node.pool.size * processes if self._isolation.children_follow_slots else None
-        host_waits = self._node.scheduler.statistics.host_waits()
         holds = []
         for stats, default in defaults.items():
             name = stats.name
@@ -134,9 +139,9 @@ class Holds:
             elif default == SLOTS:
                 running = self._node.pool.size
             backlog = stats.waiting + depths.get(stats.queue, 0)
-            if not (default and backlog and name in costs):
+            if not (default and backlog):
                 continue
-            if host_waits.get(next(iter(costs[name].hosts), ""), {}).get("waiting"):  # then [host PATTERN] holds it
+            if facts[name].limiting_section:  # then that holds it
                 continue
             per_core = runs_per_core(facts[name].typical_run) or 0
             if per_core >= MIN_GAIN * running:

@@ -212,7 +212,7 @@ def task_costs(node: Node, recent: bool = False) -> Any:
 
     They cover the runs since the node's start. Celery nodes do not support this command.
     """
-    in_children, host_waits = list(isolation(node)["tasks"]), node.scheduler.statistics.host_waits()
+    in_children, host_waits = list(isolation(node)["tasks"]), node.scheduler.statistics.host_waits.report()
     return {**node.costs.report(recent=recent), "in_children": in_children, "host_waits": host_waits}
 
 

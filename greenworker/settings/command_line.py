@@ -14,6 +14,8 @@ from greenworker.base.spelling import close_matches
 from greenworker.base.units import format_duration
 from greenworker.errors import UsageError
 from greenworker.settings import named_workers, table
+from greenworker.settings.baseline import THREAD_POOLS
+from greenworker.settings.celery_defaults import AUTO_ORIGINS
 from greenworker.settings.early import is_prefork_pool
 from greenworker.settings.ini import CONFIG_FLAGS, CONFIG_VARIABLE, config_path
 from greenworker.settings.kinds import Boolean
@@ -254,6 +256,12 @@ def settings_warnings(settings: Settings) -> tuple[str, ...]:
         ignored += (
             "--thread-safe ([task] thread_safe) has no effect on tasks with isolation = process, which -c 1 and "
             "max_tasks_per_child = 1 also imply; pass --isolation green to let them run in green threads",
+        )
+    names_threaded_pool = settings.worker.pool in THREAD_POOLS and not settings.origin("worker", "pool").is_default
+    if names_threaded_pool and settings.origin("worker", "concurrency") in AUTO_ORIGINS:
+        ignored += (
+            "A concurrency of auto runs only one task per core, as in Celery. To run more at once, give -c the number "
+            "that your services take",
         )
     return (*exposed, *ignored)
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 _ADVICE = {
-    "begins_green": "it is now called thread_safe, and its flag is --thread-safe",
+    "begins_green": (
+        "it is now called thread_safe, with the flag --thread-safe and the variable GREENWORKER_TASK_THREAD_SAFE"
+    ),
     "min_concurrency": (
         "it has been removed. Set concurrency to the number of tasks at once that your services take, and in a "
         "prefork project set children to the number that you had here"

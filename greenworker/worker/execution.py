@@ -319,7 +319,7 @@ class Execution:
     def _make_statistics(self) -> Statistics:
         statistics = make_statistics(self._worker, self.limits.scheduler_lock)
         if self.host_limits is not None:
-            statistics.host_waits = self.host_limits.arbiter.waits.report
+            statistics.host_waits = self.host_limits.arbiter.waits
         return statistics
 
     def _make_host_limits(self) -> HostLimits | None:

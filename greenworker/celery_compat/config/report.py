@@ -15,8 +15,7 @@ from greenworker.celery_compat.config.settings import (
     TARGETS,
     WITHOUT_EFFECT,
 )
-from greenworker.settings.baseline import THREAD_POOLS
-from greenworker.settings.celery_defaults import AUTO_ORIGINS, CELERY_DEFAULT
+from greenworker.settings.celery_defaults import CELERY_DEFAULT
 from greenworker.settings.model import Settings
 from greenworker.settings.named import GREEN
 from greenworker.settings.printing import shown_values
@@ -49,11 +48,6 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
         yield (
             "Tasks are acknowledged when they start (Celery's default), so running tasks are lost if this process "
             "dies. To have them redelivered, set task_acks_late = True in the project or [task] acks_late = yes"
-        )
-    if settings.origin("worker", "concurrency") in AUTO_ORIGINS and settings.celery_pool in THREAD_POOLS:
-        yield (
-            "A concurrency of auto runs only one task per core, as in Celery. To run more at once, give -c the number "
-            "that your services take"
         )
     per_child = [key for key in ("max_tasks_per_child", "max_memory_per_child") if getattr(settings.worker, key)]
     if per_child and settings.task.isolation == GREEN:

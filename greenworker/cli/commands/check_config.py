@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 from dataclasses import replace
 
 from greenworker.app.app import App
@@ -10,6 +11,7 @@ from greenworker.app.loader import add_cwd_to_path
 from greenworker.base.catalog import guard
 from greenworker.base.resources import cpu_count
 from greenworker.cli.celery_flags import add_celery_flags
+from greenworker.cli.celery_variables import flags_from_variables
 from greenworker.cli.concurrency_check import check_auto_concurrency
 from greenworker.cli.django_project import uses_django_tasks
 from greenworker.cli.output import print_stderr, warn
@@ -28,7 +30,7 @@ from greenworker.errors import EXIT_CONFIG, EXIT_OK, SettingsError
 from greenworker.execution.isolation.children.plan import plan_children
 from greenworker.integrations.socketio import socketio_warnings
 from greenworker.settings.baseline import has_default_concurrency, has_fixed_concurrency
-from greenworker.settings.command_line import add_arguments, settings_from, settings_warnings
+from greenworker.settings.command_line import add_arguments, config_files, settings_from, settings_warnings
 from greenworker.settings.model import Settings
 from greenworker.settings.secrets import mask
 
@@ -63,7 +65,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(namespace: argparse.Namespace) -> int:
     """Print a summary of the settings and return 0, or print the errors on stderr and return 78."""
     try:
-        app = import_project(settings_from(namespace), namespace) if namespace.imports else None
+        app = _import_as_worker(namespace) if namespace.imports else None
         settings = project_settings("check-config", namespace) if app is None else app.settings
         _check_steps(settings, app)
         for worker_settings in settings.by_worker.values() or [settings]:
@@ -89,6 +91,22 @@ def run(namespace: argparse.Namespace) -> int:
     for warning in warnings:
         warn("check-config", str(warning))
     return EXIT_OK
+
+
+def _import_as_worker(namespace: argparse.Namespace) -> App:
+    """Import the app. Like a worker, give a Celery project the flags that variables such as CELERY_WORKER_POOL set."""
+    app = import_project(settings_from(namespace), namespace)
+    if app.settings.celery_pool is None:
+        return app
+    files = [word for file in config_files(namespace) for word in ("-C", file)]
+    flags = flags_from_variables(["worker", *files], os.environ)
+    if not flags:
+        return app
+    parser = argparse.ArgumentParser()
+    configure(parser)
+    from_variables, _ = parser.parse_known_args(list(flags.values()))
+    with_variables = argparse.Namespace(**(vars(from_variables) | vars(namespace)))
+    return import_project(settings_from(with_variables), with_variables)
 
 
 def _check_steps(settings: Settings, app: App | None) -> None:

@@ -27,6 +27,8 @@ from greenworker.cli.section_warnings import unmatched_sections
 from greenworker.cli.senders import check_senders
 from greenworker.cli.terminal import Console
 from greenworker.control.checkup import mask_arguments
+from greenworker.control.diagnosis.facts import Setup
+from greenworker.control.diagnosis.holds import NEXT_FILE, with_new_file
 from greenworker.control.diagnosis.model import LEVELS, OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
 from greenworker.control.diagnosis.rules import all_clears, check_deployment
 from greenworker.control.diagnosis.tasks import summarize_tasks
@@ -45,8 +47,8 @@ PROBE_ID = "00000000-0000-0000-0000-000000000000"  # a task id that has no resul
 DESCRIPTION = """\
 Check the broker, the result backend, the queues, the schedule and the workers, and name the fix for each finding. Also
 list which tasks mostly wait or compute, the isolation that suits each, and where their time goes. This changes
-nothing in the deployment. With --write, it proposes the next step in a new file. Each setting there that needs your
-consent is a comment, which says what you would vouch for."""
+nothing in the deployment. With --write, it proposes the next step in a new file. Each setting there is behind a #,
+below a comment on what you would vouch for."""
 
 EPILOG = """\
 exit codes:
@@ -88,13 +90,15 @@ def run(namespace: argparse.Namespace) -> int:
         by_name = {task.name: task.as_json() for task in tasks}
         print_json({"findings": rows, "tasks": by_name, "commands": commands})
     else:
-        write_command = f"greenworker doctor{flags} --write next.ini" if changes and not commands else None
+        write_command = None
+        if changes and not commands:
+            write_command = with_new_file(f"greenworker doctor{flags} --write {NEXT_FILE}")
         doctor_report.print_gain(found, tasks, write_command)
         doctor_report.print_tasks(found, tasks)
         doctor_report.print_time(tasks, flags)
         doctor_report.print_findings(findings)
         if commands:
-            _print_restart(namespace.write, changes, commands, _left_out(found, proposals))
+            _print_restart(namespace.write, commands, next_step.setups(found), proposals)
             if any(each.seen == next_step.WORKERS_DIFFER for each in proposals):
                 Console().print(f"{next_step.WORKERS_DIFFER}.")
         elif should_write:
@@ -234,7 +238,7 @@ def _for_report(finding: Finding, flags: str) -> Finding:
         return doctor_report.ADVISED_COMMAND.sub(lambda command: command[0] + flags, text)
 
     level = WARNING if finding.check == "failures" else finding.level
-    return replace(finding, level=level, text=with_flags(finding.text), fix=with_flags(finding.fix))
+    return replace(finding, level=level, text=with_flags(finding.text), fix=with_flags(with_new_file(finding.fix)))
 
 
 def _write(path: Path, proposals: Sequence[Proposal], found: Deployment) -> list[str]:
@@ -260,24 +264,20 @@ def _write(path: Path, proposals: Sequence[Proposal], found: Deployment) -> list
     return sorted({next_step.command_line(setup, proposals, str(path)) for setup in setups})
 
 
-def _left_out(found: Deployment, proposals: Sequence[Proposal]) -> list[str]:
-    """Return the flags and variables that the printed commands lack."""
-    return sorted({each for setup in next_step.setups(found) for each in next_step.overriding(setup, proposals)})
-
-
-def _print_restart(path: Path, changes: Sequence[Proposal], commands: Sequence[str], left_out: Sequence[str]) -> None:
-    print(f"\nWrote {path}.")
-    if not all(each.is_set for each in changes):
-        print(
-            "The settings that need your consent are behind a #. Read their comments, and switch on what you vouch for."
-        )
+def _print_restart(path: Path, commands: Sequence[str], setups: Sequence[Setup], proposals: Sequence[Proposal]) -> None:
+    print(f"\nWrote {path}. Its settings are behind a #. Read their comments, and switch on those that you vouch for.")
+    left_out = {each for setup in setups for each in next_step.overriding(setup, proposals)}
+    overriding = one_line(" and ".join(sorted(left_out)))
     if all("systemctl" in each for each in commands):
-        print("After your review, add the file to the service with:")
+        print("Then add the file to the service with:")
+    elif overriding:
+        print(f"If you switch on nothing in [worker], keep {overriding}, and restart the worker with:")
+        for command in sorted({next_step.command_line(setup, (), str(path)) for setup in setups}):
+            print(one_line(command))
+        print(f"If you do, {overriding} would override the file, so restart it in its usual directory with:")
     else:
-        print("After your review, restart the worker in its usual directory with:")
+        print("Then restart the worker in its usual directory with:")
     print("\n".join(map(one_line, commands)))
-    for each in left_out:
-        print(f"That leaves out {each}, which would override the file. Keep it unless you switch on its line there.")
     if any(MASK in each for each in commands):
         print(f"Put your secret in the place of {MASK}.")
 

@@ -10,6 +10,7 @@ import textwrap
 from collections.abc import Sequence
 from dataclasses import replace
 
+from greenworker.cli.concurrency_check import check_auto_concurrency
 from greenworker.cli.output import warn, warn_about_settings
 from greenworker.cli.project import find_app_name, import_project, project_as_ini, project_settings
 from greenworker.errors import EXIT_OK, UsageError
@@ -49,7 +50,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def run(namespace: argparse.Namespace) -> int:
     """Print the settings as an INI file."""
     if namespace.imports:
-        settings, remarks = project_as_ini(import_project(settings_from(namespace), namespace))
+        app = import_project(settings_from(namespace), namespace)
+        check_auto_concurrency(app.settings, app)
+        settings, remarks = project_as_ini(app)
         masked = sys.stdout.isatty()
         _keep_private(sys.stdout.fileno())
         print(_project_text(settings, remarks, masked=masked), end="")

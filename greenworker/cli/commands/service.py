@@ -21,7 +21,7 @@ from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, SettingsError, UsageError
 from greenworker.settings.command_line import add_arguments, config_files, flag_values
 from greenworker.settings.environment_file import read_variables
 from greenworker.settings.ini import read_file, read_files
-from greenworker.settings.sources import from_overrides
+from greenworker.settings.sources import from_file, from_overrides
 from greenworker.settings.state import SERVICES_STATE
 
 SUMMARY = "Install a project's worker as a systemd service, list such services, or uninstall one."
@@ -90,8 +90,7 @@ def run(namespace: argparse.Namespace) -> int:
         return listing.list_services()
     if not NAME.fullmatch(namespace.name):
         raise UsageError(f"NAME: expected letters, digits, - and _, such as shop, got {namespace.name!r}")
-    if problems := [problem for value in from_overrides(flag_values(namespace)) if (problem := value.convert()[1])]:
-        raise SettingsError([str(problem) for problem in problems])
+    _check_given_settings(namespace)
     if not namespace.dry_run:
         processes.require_systemd()
         processes.require_root()
@@ -116,6 +115,19 @@ def run(namespace: argparse.Namespace) -> int:
     if code != EXIT_SOFTWARE:
         _print_next_steps(plan, summary, namespace.unit if code == EXIT_OK else None)
     return code
+
+
+def _check_given_settings(namespace: argparse.Namespace) -> None:
+    """Raise SettingsError for the flags, and the lines of the files, that the service's INI file could not have."""
+    values = from_overrides(flag_values(namespace))
+    problems = []
+    for order, file in enumerate(read_files(config_files(namespace), {})):
+        file_values, file_problems = from_file(file, order)
+        values += file_values
+        problems += file_problems
+    problems += [problem for value in values if (problem := value.convert()[1])]
+    if problems:
+        raise SettingsError([str(problem) for problem in sorted(problems)])
 
 
 def _plan(namespace: argparse.Namespace) -> ServicePlan:

@@ -21,6 +21,11 @@ CHECK_OVERLAP = (
 )
 SEPARATE = "that no task counts on sharing a global, a cache in memory or a lock with all other runs"
 CHECK_SEPARATE = "To check that, look for the globals that one task fills and another reads"
+WAITS_FOR_HOST = (
+    "that the tasks which call this host can wait for their turn, during which their time limits go on running. To "
+    "check that, compare those limits with the waits in greenworker inspect services. If they are close, limit the "
+    "tasks in [limit TASK] instead, where they wait before they start"
+)
 CHECK_SERVICES = (
     "To check that, look up the limits of the hosts that greenworker inspect services lists, and of your database. "
     "If one takes fewer, set max_running in its [host NAME], or in [limit TASK] for anything but HTTP and SMTP. A "
@@ -32,7 +37,11 @@ def services_take(count: int) -> str:
     return f"your services take {count:,} calls at once"
 
 
-def proposed_concurrency(present: int, fills_cores: int) -> int:
-    """Return the tasks at once to propose. ``fills_cores`` is how many would keep the worker's processes busy."""
-    modest = max(USUAL_CALLS, GROWTH * present)
+def proposed_concurrency(filled_slots: int, fills_cores: int) -> int:
+    """Return the tasks at once to propose.
+
+    ``filled_slots`` is the present concurrency, or 0 if the worker has never needed all of it. ``fills_cores`` is how
+    many tasks at once would keep its processes busy.
+    """
+    modest = max(USUAL_CALLS, GROWTH * filled_slots)
     return min(SPARE * fills_cores, modest, MAX_CONCURRENCY)

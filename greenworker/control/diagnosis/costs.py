@@ -19,7 +19,10 @@ ADVICE = {
     "cpu": "It computes for {share}. Only more cores or faster code can help, not more tasks at once.",
     "database": "It spends {share} in the database: {queries}",
     "calls": "It spends {share} in calls{whom}. If it waits for slots and the service has room, run more at once.",
-    "limited": "It spends {share} in calls{whom}, where they wait for {section}. More tasks at once cannot help.",
+    "limited": (
+        "It spends {share} in calls{whom}, where they wait for {section}. That counts towards its time limit, and more "
+        "tasks at once cannot help."
+    ),
     "failing": "It spends {share} in calls{whom}, and most of its runs fail or are retried. Look at their errors.",
     "connection": (
         "It spends {share} getting a connection. If it waits for a pool and the server has room, enlarge the pool; if "
@@ -66,10 +69,13 @@ def summarize_costs(reports: Iterable[CostsByName]) -> list[CostSummary]:
     return [read(CostSummary, row) for row in describe_tasks(sum_by_name(reports))]
 
 
-def explain(task: CostSummary, green_tasks: Sequence[CostSummary], section: str | None = None) -> str | None:
+def explain(
+    task: CostSummary, green_tasks: Sequence[CostSummary], section: str | None = None, *, usually_waits: bool = False
+) -> str | None:
     """Return a sentence or two about the largest part of a task's time, or None if no part stands out.
 
-    ``section`` is the ``[host PATTERN]`` that holds its calls back.
+    ``section`` is the ``[host PATTERN]`` that holds its calls back. If it ``usually_waits``, only warm-ups can
+    have made it compute, or fill the cores.
     """
     if all(task.parts[part] is None for part in PARTS):
         return None
@@ -79,13 +85,15 @@ def explain(task: CostSummary, green_tasks: Sequence[CostSummary], section: str 
     seconds = task.part(part)
     if seconds < task.seconds * MIN_SHARE:
         return None
-    if part == REST and task.parts["calls"] is None:
-        return None  # the rest may well be calls
+    may_be_calls = part == REST and task.parts["calls"] is None
+    is_warm_up = usually_waits and part in ("cpu", "core")
+    if may_be_calls or is_warm_up:
+        return None
     host, host_seconds = next(iter(task.hosts.items()), ("", 0.0))
-    if part == "calls" and task.failed + task.retried > task.runs / 2:
-        part = "failing"
-    elif part == "calls" and section is not None:
+    if part == "calls" and section is not None:  # that wait may be why its runs fail
         part = "limited"
+    elif part == "calls" and task.failed + task.retried > task.runs / 2:
+        part = "failing"
     return ADVICE[part].format(
         section=section,
         share=f"{100 * min(1.0, seconds / task.seconds):.0f} % of its time",

@@ -46,6 +46,7 @@ class TaskFacts:
     runtime: float | None = None  # the mean of those that have succeeded
     tally: Tally | None = None
     typical_run: TypicalRun | None = None
+    limiting_section: str | None = None  # the [host PATTERN] for which its calls wait. That inflates its typical run
 
     # How it has blocked the event loop
     longest_block: float | None = None  # None if the pool has no event loop

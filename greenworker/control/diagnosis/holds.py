@@ -6,6 +6,7 @@ what its owner vouches for, as the doctor's file does.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 
 from greenworker.control.diagnosis import consent
@@ -14,6 +15,7 @@ from greenworker.control.diagnosis.vitals import Hold
 
 HELD = "held"  # a kind of finding
 DOCTOR = "greenworker doctor"
+NEXT_FILE = "next.ini"
 CHILDREN_FACTOR = 4
 FLAGS = {"concurrency": "-c", "children": "--children"}
 
@@ -50,12 +52,22 @@ def describe_hold(hold: Hold) -> Finding:
     return Finding(WARNING, HELD, text, _fix(hold), HELD, hold.task)
 
 
+def with_new_file(advice: str) -> str:
+    """Make an advised ``--write`` name a file that the current directory lacks, because it overwrites none."""
+    name = NEXT_FILE
+    number = 1
+    while os.path.lexists(name):
+        number += 1
+        name = f"next-{number}.ini"
+    return advice.replace(f"--write {NEXT_FILE}", f"--write {name}")
+
+
 def _fix(hold: Hold) -> str:
     if hold.default == IN_CHILDREN:
         return (
             "green threads can run more at once, if you vouch that its runs can overlap, and that your services take "
             f"the calls. This command writes the settings as comments, and says how to check both:\n{DOCTOR} --write "
-            "next.ini"
+            f"{NEXT_FILE}"
         )
     if hold.default == ONE_AT_A_TIME:
         return _fix_one_at_a_time(hold)

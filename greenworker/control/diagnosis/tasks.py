@@ -22,7 +22,6 @@ from greenworker.control.diagnosis.losses import Losses
 from greenworker.control.diagnosis.model import UNKNOWN, Deployment
 from greenworker.settings.named import GREEN, PROCESS
 
-NOTABLE_WAIT = 0.2  # of a run, for one call under [host PATTERN]
 BLOCKS = "blocks"  # in place of COMPUTES, for a green task that may also be waiting in C code
 FAILS_GREEN = "fails when green"
 
@@ -68,7 +67,7 @@ def summarize_tasks(found: Deployment) -> list[TaskSummary]:
     if not found.lacks_cpu:  # without CPU time, every part of a run takes longer
         green = [task.costs for task in tasks if task.costs and not task.facts.in_children]
         for task in tasks:
-            _add_outlook(task, green, _limiting_section(task, found))
+            _add_outlook(task, green)
     return sorted(tasks, key=lambda task: -task.facts.runs)
 
 
@@ -80,7 +79,10 @@ def _combine(reports: Sequence[TaskFacts]) -> TaskFacts:
         runs_alike = sum(each.runs for each in reports if each.isolation == task.isolation)
         return _behavior(task) == BLOCKS, runs_alike, task.runs
 
-    return replace(max(reports, key=severity), runs=sum(task.runs for task in reports))
+    sections = (task.limiting_section for task in reports if task.limiting_section)
+    return replace(
+        max(reports, key=severity), runs=sum(task.runs for task in reports), limiting_section=next(sections, None)
+    )
 
 
 def _judge(name: str, facts: TaskFacts, losses: Losses, costs: CostSummary | None) -> TaskSummary:
@@ -119,21 +121,12 @@ def _has_good_runs(facts: TaskFacts, losses: Losses, costs: CostSummary | None) 
     return facts.runs > losses.bad + losses.for_customer
 
 
-def _limiting_section(task: TaskSummary, found: Deployment) -> str | None:
-    """Return the ``[host PATTERN]`` for which the calls to the task's slowest host wait notably."""
-    if task.costs is None or not task.costs.runs:
-        return None
-    host = next(iter(task.costs.hosts), "")
-    notable = NOTABLE_WAIT * task.costs.seconds / task.costs.runs
-    waits = (node.host_waits[host] for node in found.vitals.values() if host in node.host_waits)
-    return next((each.reason for each in waits if each.wait_seconds > notable), None)
-
-
-def _add_outlook(task: TaskSummary, green_tasks: Sequence[CostSummary], section: str | None) -> None:
+def _add_outlook(task: TaskSummary, green_tasks: Sequence[CostSummary]) -> None:
     """Say what limits the task, and how many runs at once it could use."""
     if task.costs is None:
         return
-    task.limited_by = explain(task.costs, green_tasks, section)
+    section = task.facts.limiting_section
+    task.limited_by = explain(task.costs, green_tasks, section, usually_waits=task.behavior == WAITS)
     is_busy = task.costs.runs >= BUSY_RUNS
     if is_busy and task.suits == GREEN and section is None:
         task.per_core = runs_per_core(task.facts.typical_run)

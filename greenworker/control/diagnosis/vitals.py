@@ -115,9 +115,8 @@ class FailingHost:
 
 @record
 class HostWait:
-    """How long a recent call has waited for the section ``reason``."""
+    """A host whose calls have lately passed the limits of the section ``reason``."""
 
-    wait_seconds: float = 0.0
     reason: str = ""
 
 

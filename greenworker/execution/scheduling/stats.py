@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 import threading
 from collections import deque
-from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from greenworker.base.clock import Clock
 from greenworker.base.observations import CallEnded, Observation, ReceiverFailed, ResultAwaited
+from greenworker.broker.limits.calls.waits import HostWaits
 from greenworker.execution.calls.callers import Caller
 from greenworker.execution.calls.counts import CallCounts, Observed
 from greenworker.execution.middleware.base import Middleware
@@ -155,7 +155,7 @@ class Statistics(Middleware):
         self.by_name: dict[str, TaskStats] = {}  # no more than there are registered tasks
         self.connection_users: set[str] = set()  # the names that have used the database or waited for a pool
         self.hub_thread = threading.get_native_id() if is_green else None
-        self.host_waits: Callable[[], dict[str, dict[str, Any]]] = dict  # see HostWaits; set by the worker
+        self.host_waits = HostWaits()  # a worker with [host PATTERN] replaces it with its own
         self.samples = False  # whether it is enough to measure some of a busy name's runs; set by the worker
         self._now = clock.monotonic
         self._observations: deque[tuple[TaskRun, Observation, float]] = deque(maxlen=MAX_OBSERVATIONS)
@@ -167,7 +167,7 @@ class Statistics(Middleware):
 
     def services(self) -> dict[str, dict[str, Any]]:
         """Return what has been observed of the busiest hosts that tasks call, and the waits for their limits."""
-        waits = self.host_waits()
+        waits = self.host_waits.report()
         with self.lock:
             self.apply_observations()
             rows = self.calls.services(self._now(), also=waits)

@@ -78,7 +78,7 @@ def test_one_restart_with_the_written_file_ends_the_losses(shop):
         report = doctor(shop, "--write", "next.ini")
         assert report["tasks"]["shop.deliver"]["caught"] == service.refused > 0
         sections = written(shop)
-        assert int(sections["worker"]["concurrency"]) > 6
+        assert "worker" not in sections, "a service that refuses calls is not sent more"
         assert 1 <= int(sections[f"host {host}"]["max_running"]) <= service.capacity
 
         again = shop.run("doctor", "--timeout", "3s", "--write", "worker.ini")
@@ -90,7 +90,6 @@ def test_one_restart_with_the_written_file_ends_the_losses(shop):
         file.write_text(switched_on(file.read_text()))
         (command,) = map(shlex.split, report["commands"])
         assert command[:2] == ["greenworker", "worker"]
-        assert "-c" not in command
         start(shop, *command[2:])
         service.refused = 0
         run_all(shop, *traffic)
@@ -146,6 +145,22 @@ def test_refusals_that_do_not_depend_on_the_load_get_no_limit(shop):
     assert report["tasks"]["shop.deliver"]["caught"] == service.refused > 0
     assert not [name for name in written(shop) if name.startswith("host")]
     assert "runs have gone wrong" in (shop.scene.folder / "next.ini").read_text().replace("\n# ", " ")
+
+
+def test_the_doctor_prints_a_command_for_each_answer_of_the_owner(shop):
+    start(shop, "-c", "4")
+    run_all(shop, *[("purge",)] * 30)
+    report = shop.run_with_workers("doctor", "--timeout", "3s", "--write", "next.ini").stdout
+    as_written, switched = re.findall(r"^greenworker worker .* -C \S+next.ini$", report, re.MULTILINE)
+    assert ("-c 4" in as_written, "-c 4" in switched) == (True, False)
+
+
+def test_a_task_that_has_waited_for_a_hosts_limit_is_promised_no_gain(shop):
+    with Service(seconds=0.1).running() as host:
+        start(shop, "-P", "gevent", "-c", "20", **{f"host {host}": {"max_running": 2}})
+        run_all(shop, *[("deliver", host)] * 40)
+    task = doctor(shop)["tasks"]["shop.deliver"]
+    assert (task["limiting_section"], task["per_core"]) == (f"[host {host}]", None)
 
 
 def test_a_misspelled_section_is_reported(shop):

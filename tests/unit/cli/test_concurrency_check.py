@@ -1,10 +1,13 @@
 """A concurrency of ``auto`` is one per core where Celery takes it, and is refused everywhere else."""
 
+import subprocess
+import sys
+
 import celery
 import pytest
 
 from greenworker.base.resources import cpu_count
-from tests.support.worker import run
+from tests.support.worker import environment, run
 
 pytestmark = pytest.mark.skipif(celery.VERSION[:2] < (5, 7), reason="Celery takes auto from 5.7 on")
 
@@ -70,6 +73,33 @@ def test_the_projects_setting_is_refused_beside_green_tasks_unless_a_number_over
     refused = check(tmp_path, project("auto"), "--thread-safe")
     assert 'worker_concurrency = "auto" of the Celery project: expected a number' in refused.stderr
     assert check(tmp_path, project("auto"), "--thread-safe", "-c", "50").returncode == 0
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("value", "flags", "expected"),
+    [
+        ("7", [], ", 7 slots"),
+        ("7", ["-c", "5"], ", 5 slots"),
+        ("auto", ["-P", "gevent"], "only one task per core, as in Celery"),
+        ("auto", ["--thread-safe"], "CELERY_WORKER_CONCURRENCY=auto: expected a number"),
+    ],
+)
+def test_the_check_applies_celerys_variable(tmp_path, value, flags, expected):
+    (tmp_path / "shop.py").write_text(project())
+    command = [sys.executable, "-m", "greenworker", "check-config", "--import", "-A", "shop:app", *flags]
+    environ = environment(tmp_path, {"CELERY_WORKER_CONCURRENCY": value})
+    done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=90, check=False)
+    assert expected in done.stdout + done.stderr
+
+
+@pytest.mark.full
+def test_the_installer_names_the_lines_of_an_outdated_file(tmp_path):
+    (tmp_path / "old.ini").write_text("[worker]\napp = shop\nconcurrency = auto\nmin_concurrency = 8\n")
+    done = run(tmp_path, "service", "install", "shop", "--dry-run", "-C", "old.ini")
+    assert done.returncode == 78
+    assert "old.ini:3: bad value 'auto'" in done.stderr
+    assert "old.ini:4: unknown key 'min_concurrency'" in done.stderr
 
 
 @pytest.mark.full

@@ -8,9 +8,11 @@ import pytest
 from greenworker.cli.next_step import Proposal, as_ini, command_line, overriding, propose
 from greenworker.control.checkup import mask_arguments
 from greenworker.control.diagnosis.facts import Setup
+from greenworker.control.diagnosis.holds import with_new_file
 from greenworker.control.diagnosis.losses import check_losses
+from greenworker.control.diagnosis.model import Finding
 from greenworker.control.diagnosis.tasks import summarize_tasks
-from greenworker.control.diagnosis.vitals import NodeVitals
+from greenworker.control.diagnosis.vitals import NodeVitals, Refusals
 from greenworker.execution.scheduling.symptoms import Symptom
 from greenworker.execution.scheduling.tally import Bursts, RunTally
 from tests.support.diagnosis import summary, with_facts
@@ -202,18 +204,54 @@ def test_the_section_that_turns_a_task_green_repeats_the_one_that_it_hides():
 
 
 @pytest.mark.parametrize(
-    ("present", "is_set"),
+    ("present", "has_doubt"),
     [
-        ({}, True),
-        ({"host api.max_running": "9"}, True),
-        ({"host api.max_running": "1"}, False),
-        ({"host *.burst": "2"}, False),
+        ({}, False),
+        ({"host api.max_running": "9"}, False),
+        ({"host api.max_running": "1"}, True),
+        ({"host *.burst": "2"}, True),
     ],
 )
-def test_a_hosts_limit_is_set_unless_it_would_lift_another(present, is_set):
+def test_a_hosts_limit_needs_consent_too_and_the_comment_says_if_it_would_lift_another(present, has_doubt):
     facts = with_facts({"setup": {"task_settings": present}})
-    text = as_ini([Proposal("host api", {"max_running": 2}, "An error said\n[worker]")], facts)
-    assert sections_of(text) == ({"host api": {"max_running": "2"}} if is_set else {})
+    finding = Finding("warning", "refusals", "An error said\n[worker]", sections={"host api": {"max_running": 2}})
+    text = as_ini(propose(facts, [], [finding]), facts)
+    assert (sections_of(text), sections_of(switched_on(text))) == ({}, {"host api": {"max_running": "2"}})
+    assert "their time limits go on running" in text.replace("\n# ", " ")
+    assert ("NOT SET" in text.replace("\n# ", " ")) == has_doubt
+
+
+def test_slots_that_were_never_used_are_no_reason_for_more():
+    setup = {"baseline": 100, "children_follow_slots": False, "has_been_full": False}
+    assert written(with_waiting_task(setup=setup))[1] == {"task a": {"isolation": "green"}}
+
+
+@pytest.mark.parametrize(
+    ("task", "vitals", "expected"),
+    [
+        ({}, {}, {"concurrency": "200"}),
+        ({"limiting_section": "[host api]"}, {}, None),
+        ({}, {"outages": {"api:443": Refusals(tasks=["a"])}}, None),
+        ({}, {"swallowed": {"api:443": Refusals(tasks=["a"])}}, None),
+        ({}, {"outages": {"customer:443": Refusals(tasks=["a"], is_one_of_many=True)}}, {"concurrency": "200"}),
+    ],
+)
+def test_a_green_task_gets_no_more_slots_while_its_service_limits_or_refuses_it(task, vitals, expected):
+    green = {"isolation": "green", "in_children": False}
+    found = with_waiting_task(green | task, {"baseline": 100, "children_follow_slots": False, "cores": 1})
+    assert written(replace(found, vitals={"node0": NodeVitals(**vitals)}))[1].get("worker") == expected
+
+
+def test_a_worker_that_has_filled_its_core_gets_processes_although_it_has_free_slots():
+    found = with_waiting_task({"isolation": "green", "in_children": False}, {"baseline": 1_000, "has_been_full": False})
+    assert written(found)[1] == {}
+    assert written(replace(found, vitals={"node0": NodeVitals(cpu=0.95)}))[1] == {"worker": {"processes": "4"}}
+
+
+def test_the_advised_file_is_one_that_does_not_exist(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "next.ini").touch()
+    assert with_new_file("doctor -C next.ini --write next.ini") == "doctor -C next.ini --write next-2.ini"
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,8 @@ class _Waits:
     limit: HostLimit
     waiting: int = 0
     calls: int = 0
-    seconds: float = 0.0
+    seconds: float = 0.0  # of a recent call
+    total_seconds: float = 0.0
     ended_at: float = 0.0  # monotonic, like the next
     moved_at: float = 0.0  # when the line last began, or lost a call
 
@@ -36,7 +37,7 @@ class _Waits:
 
 
 class HostWaits:
-    """The arbiter's thread writes it. Any thread may call ``report``."""
+    """The arbiter's thread writes it. Any thread may call the last two methods."""
 
     def __init__(self) -> None:
         self._hosts: dict[str, _Waits] = {}  # the least recently called first
@@ -53,8 +54,19 @@ class HostWaits:
         waits = self._hosts[host]
         waits.waiting -= 1
         waits.calls += 1
+        waits.total_seconds += seconds
         waits.seconds += max(NEW_WEIGHT, 1 / waits.calls) * (seconds - waits.seconds)
         waits.ended_at = waits.moved_at = time.monotonic()
+
+    def limiting_section(self, host: str, notable: float) -> str | None:
+        """Return the section of a host whose calls wait for over ``notable`` seconds, now or on average."""
+        waits = self._hosts.get(host)
+        if waits is None:
+            return None
+        present = waits.describe()
+        mean = waits.total_seconds / max(1, waits.calls)
+        is_limiting = mean > notable or (waits.waiting and present["wait_seconds"] > notable)
+        return present["reason"] if is_limiting else None
 
     def report(self) -> dict[str, dict[str, Any]]:
         """Describe the hosts with the worst waits."""

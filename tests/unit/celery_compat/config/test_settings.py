@@ -30,6 +30,7 @@ from greenworker.celery_compat.config.settings import (
 )
 from greenworker.errors import SettingsError
 from greenworker.settings import Settings, load_settings
+from greenworker.settings.command_line import settings_warnings
 from greenworker.settings.kinds import SlotRange
 from greenworker.settings.named import LimitSettings
 
@@ -353,7 +354,7 @@ def test_project_sees_a_number_for_the_flag_auto() -> None:
 @pytest.mark.parametrize(("pool", "has_note"), [("gevent", True), ("prefork", False)])
 def test_auto_gets_a_note_in_a_pool_that_could_run_far_more(pool: str, has_note: bool) -> None:
     app = project(worker_pool=pool, worker_concurrency="auto")
-    assert any("only one task per core" in note for note in startup_notes(merged(app), app)) == has_note
+    assert any("only one task per core" in note for note in settings_warnings(merged(app))) == has_note
 
 
 def test_no_startup_notes_when_settings_are_explicit() -> None:

@@ -67,6 +67,11 @@ def test_one_rule_holds_in_both_places(runs, suits):
     assert ("isolation = process" in blocking_advice(green)) == (suits == "process")
 
 
+def test_a_warm_up_is_not_said_to_limit_a_task_that_waits():
+    assert summary(IN_CHILD, {"runs": 20, "seconds": 30, "cpu": 20}).limited_by is None
+    assert "It computes" in summary(IN_CHILD | COMPUTING, {"runs": 20, "seconds": 30, "cpu": 20}).limited_by
+
+
 def test_a_task_near_the_border_stays_where_it_is():
     runs = [(0.1, 0.1, 0.0)] * 12
     assert (summary(in_children(runs)).suits, summary(in_green_threads(runs)).suits) == ("process", "green")
