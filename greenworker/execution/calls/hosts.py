@@ -115,7 +115,9 @@ class Host:
         self.last_refusal = refusal
         self._recent_refusals += 1
         self._refused_at = now
-        self._fewest_refused = min(self._fewest_refused, call.open_calls)
+        # A call that began alone may have been overtaken while it connected, and have met the others at the service.
+        at_once = call.open_calls if call.open_calls > 1 else self.open_calls + 1
+        self._fewest_refused = min(self._fewest_refused, at_once)
         self._accepted_at_refusal = self._recent_calls - self._recent_refusals
         self._share_at_refusal = self._recent_refusals / self._recent_calls
 

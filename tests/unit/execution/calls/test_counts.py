@@ -41,6 +41,7 @@ class Traffic:
 
 
 def end_call(host, now, seconds, refusal, at_once):
+    host.open_calls = at_once
     host.count_end(StartedCall(now - seconds, at_once, 1), now, seconds, refusal)
 
 
@@ -60,6 +61,13 @@ def test_a_small_share_of_refusals_is_occasional(accepted, is_occasional):
         end_call(host, 0.0, 0.01, refusal, 4)
     assert host.swallowed(0.0)["is_occasional"] is is_occasional
     assert host.swallowed(0.0)["at_once"] == 3
+
+
+def test_a_call_that_others_have_overtaken_was_not_refused_alone():
+    host = Host("api:443")
+    first, *_ = (host.count_start("deliver", 0.0) for _ in range(4))
+    host.count_end(first, 0.1, 0.1, "HTTP 503")
+    assert host.swallowed(0.1)["at_once"] == 3
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(1, 2), (30, 60), (60, 120), (100, 120), (600, 120)])
