@@ -2,8 +2,8 @@
 
 Rules:
 
-* The slots of the baseline serve any task. A further slot serves only one task name. Otherwise a rare task would in
-  time leave its connection in each of the thousand slots that a frequent one needs.
+* As many slots as Celery would use (the baseline) serve any task. A further slot serves only one task name. Otherwise
+  a rare task would in time leave its connection in each of the thousand slots that a frequent one needs.
 * A further slot starts afresh if its run has opened a database connection and left it open. The server was sized for
   the baseline. The connection is dropped rather than closed, because it may belong to a pool or a global.
 * Any slot starts afresh after ``max_tasks_per_child`` tasks, as a prefork child does.
@@ -91,7 +91,7 @@ class KeepingPool(SlotPool):
 
     def _spawn(self, run: JobRun) -> None:
         slot = self._runner.spawn(SlotPool.serve, self, run)
-        if len(self._slots) - len(self._names) >= self._baseline.concurrency:
+        if len(self._slots) - len(self._names) >= self._baseline.tasks_at_once:
             self._names[slot] = None if run.subject is None else run.subject.name
         self._slots.add(slot)
 

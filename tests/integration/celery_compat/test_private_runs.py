@@ -19,7 +19,7 @@ MODULES = ["project", "connections", "exits", "lazy_log", "sessions", "threads"]
 GREEN = "--thread-safe -c 3"
 WORKERS = [
     GREEN,
-    "--thread-safe --min-concurrency 3",
+    "--thread-safe -c 1000 --children 3",
     "--isolation process -c 3",
     "-P eventlet --thread-safe -c 3",
     "prefork",
@@ -115,7 +115,7 @@ def test_context_lasts_as_in_the_pool_that_is_replaced(project, flags):
     clients = {client for client, _ in seen}
     if "eventlet" in flags:
         assert len(clients) == 12
-    elif "min-concurrency" in flags:  # a task may start before an earlier one has left its slot
+    elif "-c 1000" in flags:  # a task may start before an earlier one has left its slot
         assert len(clients) <= 6
     else:
         assert len(clients) == 3
@@ -199,7 +199,7 @@ def test_a_handler_for_one_job_gets_no_records_of_a_task_that_has_none(project):
 )
 def test_only_the_baseline_keeps_connections_by_default(open_project, redis_url, database, driver, keep_context):
     settings = {"keep_context": keep_context} if keep_context else {}
-    with open_project(redis_url, "--thread-safe --min-concurrency 2", **settings) as project:
+    with open_project(redis_url, "--thread-safe -c 100 --children 2", **settings) as project:
         label, *_ = overlap(project, "keeps_connection_{}", driver, count=6)
         rounds = [set(overlap(project, "closes_connection_{}", driver, count=6).values()) for _ in range(4)]
         assert len(set().union(*rounds)) < 2 + 4 * 4, "further slots keep other clients"
