@@ -13,7 +13,8 @@ from tests.support.servers.rabbitmq import RabbitMQ
 from tests.support.tiers import quick_only
 
 LONG_TASKS = {"worker_prefetch_multiplier": 1, "task_acks_late": True}  # Celery's recipe
-TWO_CORES = ("--min-concurrency", "2")
+TWO_SLOTS = ("-c", "2")
+TWO_CHILDREN = ("-c", "100", "--children", "2")
 
 
 def taken(scene: Scene, sent: int, begun: int) -> int:
@@ -24,7 +25,7 @@ def taken(scene: Scene, sent: int, begun: int) -> int:
 
 
 def assert_holds_none(scene: Scene, sent: int, begun: int) -> None:
-    """Check that each task that was taken begins. Its child may have to start first, but no limit rises so soon."""
+    """Check that each task that was taken begins. Its child may have to start first."""
     count = taken(scene, sent, begun)
     wait_until(lambda: len(scene.ids("begin")) >= count, 10, f"{count} starts", lambda: len(scene.ids("begin")))
 
@@ -36,12 +37,12 @@ def assert_holds_none(scene: Scene, sent: int, begun: int) -> None:
 def test_slow_tasks_that_follow_quick_ones_are_shared(open_scene: OpenScene, broker: str, is_late: bool) -> None:
     scene = open_scene(broker)
     scene.send("light", count=1_000)
-    slow = scene.send("wait_for_file", "go", count=60)
-    start(scene, "first", *TWO_CORES, task_acks_late=is_late)
+    slow = scene.send("wait_in_child", "go", count=60)
+    start(scene, "first", *TWO_CHILDREN, task_acks_late=is_late)
     wait_until(lambda: scene.ids("begin") and not scene.waiting(), 60, "the first worker to take all")
-    start(scene, "second", *TWO_CORES, task_acks_late=is_late)
+    start(scene, "second", *TWO_CHILDREN, task_acks_late=is_late)
     wait_until(lambda: lines(scene, "begin", node="second"), 60)
-    assert taken(scene, len(slow), 4) - len(scene.ids("begin")) <= 40
+    assert taken(scene, len(slow), 4) - len(scene.ids("begin")) <= 44  # of 56; on a quorum queue, each holds about 20
     (scene.folder / "go").touch()
     wait_until(lambda: len(scene.ids("begin")) >= len(slow), 30)
     assert sorted(scene.ids("begin")) == sorted(slow)
@@ -53,10 +54,10 @@ def test_the_recipe_for_long_tasks_holds_what_may_run(open_scene: OpenScene, bro
     scene = open_scene(broker)
     scene.send("wait_for_file", "first", count=6)
     scene.send("wait_for_file", "never", count=94)
-    start(scene, "first", *TWO_CORES, **LONG_TASKS)
+    start(scene, "first", *TWO_SLOTS, **LONG_TASKS)
     assert_holds_none(scene, 100, 2)
     (scene.folder / "first").touch()
-    assert_holds_none(scene, 100, 6 + 3)  # the limit still grows
+    assert_holds_none(scene, 100, 6 + 2)
 
 
 @pytest.mark.full
@@ -64,7 +65,7 @@ def test_the_recipe_for_long_tasks_holds_what_a_prefork_project_can_run(open_sce
     scene = open_scene("rabbitmq")
     scene.send("wait_for_file", ".", count=6)
     scene.send("wait_for_file", "never", count=94)
-    start(scene, "first", *TWO_CORES, thread_safe=False, **LONG_TASKS)
+    start(scene, "first", *TWO_SLOTS, thread_safe=False, **LONG_TASKS)
     assert_holds_none(scene, 100, 6 + 2)
 
 
@@ -73,7 +74,7 @@ def test_the_recipe_for_long_tasks_holds_what_the_children_can_run(open_scene: O
     scene = open_scene("rabbitmq", worker={"children": 2})
     scene.send("wait_in_child", ".", count=6)
     scene.send("wait_in_child", "never", count=94)
-    start(scene, "first", *TWO_CORES, **LONG_TASKS)
+    start(scene, "first", *TWO_SLOTS, **LONG_TASKS)
     assert_holds_none(scene, 100, 6 + 2)
 
 
@@ -83,7 +84,7 @@ def test_the_recipe_for_long_tasks_reaches_past_etas_and_waiting_parents(open_sc
     scene = open_scene(broker, results="redis")
     scene.fill("light", count=20, countdown=300)
     scene.send("ask", count=150)
-    worker = start(scene, "first", "-c", "auto", result_backend=scene.results_url, **LONG_TASKS)
+    worker = start(scene, "first", "-c", "1000", result_backend=scene.results_url, **LONG_TASKS)
     wait_until(lambda: len(scene.ids("answered")) == 150, 60, "all answers", lambda: worker.output[-2_000:])
 
 
@@ -93,7 +94,7 @@ def test_the_recipe_for_long_tasks_stays_within_the_consumer_timeout(open_scene:
     scene = open_scene("rabbitmq")
     rabbitmq.set_consumer_timeout(14_000, 500)
     try:
-        worker = start(scene, "first", *TWO_CORES, **LONG_TASKS)
+        worker = start(scene, "first", *TWO_SLOTS, **LONG_TASKS)
         scene.send("query", 8, count=6)
         wait_until(lambda: len(scene.ids("end")) >= 6, 90)
     finally:
