@@ -66,7 +66,7 @@ _CODE = re.compile(
     r"""
     \[[a-z]+\ [A-Z]+\]              # a section: [queue NAME]
     | \[[a-z]+\]\ [a-z_]+           # a setting: [task] isolation
-    | \b[a-z_]+\ =\ [a-z]+          # a setting with its value: concurrency = auto
+    | \b[a-z_]+\ =\ [a-z]+          # a setting with its value: isolation = green
     | (?<![\w$./-])[a-z]+(_[a-z]+)+\b  # a name with underscores
     """,
     re.VERBOSE,

@@ -162,7 +162,7 @@ def test_datadog(project: Project, how: str, mode: str) -> None:
 
 @pytest.mark.every_environment
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
-@pytest.mark.parametrize("isolation", ["auto", "process"])
+@pytest.mark.parametrize("isolation", ["green", "process"])
 def test_datadog_profiler(project: Project, pool: str, isolation: str) -> None:
     """It replaces the lock classes of ``threading`` with wrappers."""
     environ = {**datadog_environ(project, "command"), "DD_PROFILING_ENABLED": "true"}

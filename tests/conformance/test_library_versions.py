@@ -11,10 +11,9 @@ from tests.support.celery_compat.celery_versions import install, python_with
 from tests.support.runner.reruns import RERUN
 from tests.support.worker import REPOSITORY
 
-CALLS = "integration/adaptive/test_observed_calls.py::test_answers_are_classified_and_accounts_told_apart"
-STREAMS = "integration/adaptive/test_streamed_calls.py::test_a_call_ends_with_its_body_and_fails_only_if_that_is_lost"
-REFUSALS = "integration/adaptive/test_services.py::test_refusals_are_seen_and_calls_are_unchanged"
-LOGINS = "integration/adaptive/test_services.py::test_ssh_logins_keep_the_concurrency_of_prefork"
+CALLS = "integration/calls/test_observed_calls.py::test_answers_are_classified"
+STREAMS = "integration/calls/test_streamed_calls.py::test_a_call_ends_with_its_body_and_fails_only_if_that_is_lost"
+REFUSALS = "integration/calls/test_services.py::test_refusals_are_seen_and_calls_are_unchanged"
 DRIVERS = "integration/integrations/test_database_drivers.py"
 POOLS = f"{DRIVERS}::test_backlog_waits_for_connection_pool_and_exhausted_pool_is_logged_once[gevent]"
 HABITS = "integration/celery_compat/test_prefork_habits.py"
@@ -33,14 +32,11 @@ SHARING = [
 TESTS = {
     "aiohttp": [
         f"{CALLS}[aiohttp]",
-        f"{CALLS}[aiohttp_auth]",
-        f"{CALLS}[aiohttp_headers]",
         f"{STREAMS}[aiohttp]",
         f"{STREAMS}[aiohttp_total]",
     ],
     "anyio": [f"{LOOPS}::test_each_task_has_its_own_limit_for_anyio[gevent]"],
     "asgiref": [f"{HABITS}::test_each_task_has_a_thread_for_sync_to_async[gevent]"],
-    "asyncssh": [f"{LOGINS}[asyncssh]"],
     "channels-redis": [f"{DRIVERS}::test_channels_redis_closes_only_the_connections_of_its_caller"],
     "django": [
         PARTS,
@@ -52,7 +48,6 @@ TESTS = {
     "grpcio": [f"{DRIVERS}::test_grpcio[]"],
     "httpx": [f"{CALLS}[httpx]", f"{CALLS}[async_httpx]", f"{STREAMS}[httpx]", f"{STREAMS}[async_httpx]", *SHARING],
     "httpx2": [f"{CALLS}[httpx2]", f"{STREAMS}[httpx2]", *SHARING],
-    "paramiko": [f"{LOGINS}[paramiko]"],
     "psycopg[binary]": [
         f"{SESSIONS}::test_tasks_use_process_wide_connection_one_at_a_time[psycopg]",
         f"{DRIVERS}::test_psycopg[gevent]",

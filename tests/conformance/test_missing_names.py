@@ -8,11 +8,11 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
-from benchmarks.services import Service
 from greenworker.base.catalog import guard
 from greenworker.base.catalog.rows import Kind
 from greenworker.errors import EXIT_CONFIG
 from tests.support.programs import load_program
+from tests.support.servers.limited_service import Service
 from tests.support.worker import Worker, environment
 
 QUICK = {"kombu_redis-_in_poll"}

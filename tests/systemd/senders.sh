@@ -50,7 +50,7 @@ echo 'TASKS["default"]["OPTIONS"] = {"config": "/srv/site/site.ini"}' >>mysite/s
 echo "the file in OPTIONS: $(install site) $(view www-data)"
 systemctl stop greenworker@site
 
-# Services of the previous release, with tasks that wait on their embedded brokers
+# Services that 0.11.0 has installed, with tasks that wait on their embedded brokers
 packages=$(echo $venv/lib/python3*/site-packages)
 use() { rm -r $packages/greenworker && cp -r /versions/$1/greenworker $packages; }
 use old

@@ -109,7 +109,7 @@ class EngineLimit(Headroom):
                 warn_from_thread(
                     "Tasks wait for SQLAlchemy's connections to database %r, because more than %d would not leave a "
                     "quarter of the server's free. Its pg_stat_activity shows who has the others. Raise its "
-                    "max_connections, or raise --min-concurrency to use that quarter",
+                    "max_connections, or lower the concurrency",
                     self._engine.url.database,
                     self.limit,
                 )

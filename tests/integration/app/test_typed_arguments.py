@@ -32,11 +32,11 @@ from tests.support.app.typed_tasks import (
 from tests.support.scene import BROKERS, OpenScene, Scene
 from tests.support.tiers import quick_only
 
-CASES = [f"{broker}-{isolation}" for broker in BROKERS for isolation in ("auto", "process")]
+CASES = [f"{broker}-{isolation}" for broker in BROKERS for isolation in ("green", "process")]
 ITEMS = [Item(priceCents=3), Item(priceCents=4)]
 
 
-@pytest.fixture(scope="module", params=quick_only(CASES, "redis-auto", "sqlite-process"))
+@pytest.fixture(scope="module", params=quick_only(CASES, "redis-green", "sqlite-process"))
 def scene(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[Scene]:
     broker, isolation = request.param.split("-")
     results = True if broker == "sqlite" else "redis"

@@ -71,8 +71,10 @@ class Project:
     def command(self, line: str) -> subprocess.CompletedProcess[str]:
         return self._python("-m", "greenworker", *line.split(), "-A", "project")
 
-    def worker(self, *arguments: str, isolation: str = "auto", **sections: dict[str, str]) -> Worker:
-        ini = {"http": self.readiness.section, "task": {"isolation": isolation}, **sections}
+    def worker(self, *arguments: str, isolation: str = "", **sections: dict[str, str]) -> Worker:
+        ini = {"http": self.readiness.section, **sections}
+        if isolation:
+            arguments += ("--isolation", isolation)
         return Worker(
             self.folder, app="project", ini=ini, arguments=arguments, environ=self.environ, launcher=self.launcher
         )
@@ -90,7 +92,7 @@ def launcher(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sequence[str]
         yield launcher
 
 
-@pytest.mark.parametrize(("has_prefix", "isolation"), [(True, "green"), (True, "process"), (False, "auto")])
+@pytest.mark.parametrize(("has_prefix", "isolation"), [(True, "green"), (True, "process"), (False, "")])
 def test_tasks_and_retries_run_from_predefined_queues(tmp_path, launcher, has_prefix, isolation):
     project = Project(tmp_path, launcher, has_prefix=has_prefix)
     project.call("send", "celery", "send.mail")

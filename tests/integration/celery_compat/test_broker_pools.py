@@ -24,13 +24,13 @@ def wait_for_ends(scene: Scene, ids: list[str]) -> None:
 @pytest.mark.parametrize(
     ("broker", "pool", "isolation", "limit"),
     [
-        ("redis", "gevent", "auto", 10),
-        ("rabbitmq", "gevent", "auto", 10),
-        ("rabbitmq", "gevent", "auto", 1),
-        ("redis", "gevent", "auto", 0),
+        ("redis", "gevent", "green", 10),
+        ("rabbitmq", "gevent", "green", 10),
+        ("rabbitmq", "gevent", "green", 1),
+        ("redis", "gevent", "green", 0),
         ("redis", "gevent", "process", 1),
-        ("redis", "eventlet", "auto", 10),
-        ("redis", "threads", "auto", 10),
+        ("redis", "eventlet", "green", 10),
+        ("redis", "threads", "green", 10),
     ],
 )
 def test_nested_use_does_not_deadlock(open_scene, broker, pool, isolation, limit):

@@ -23,7 +23,7 @@ from tests.support.worker import Ini, Worker, environment
 
 CONNECTIONS = 10  # the default of [results] connections
 QUEUE = "shop"
-GREEN = {"task": {"thread_safe": "yes"}, "worker": {"concurrency": "auto"}}
+GREEN = {"task": {"thread_safe": "yes"}, "worker": {"concurrency": 1_000}}
 PROJECT = load_program("celery_project_results/project")
 
 places = pytest.mark.parametrize("ini", [GREEN, pytest.param({}, marks=pytest.mark.full)], ids=["green", "default"])

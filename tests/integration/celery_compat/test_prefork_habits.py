@@ -43,7 +43,7 @@ CONFIGURATIONS = [
     "prefork",
     "",
     "-c 1",
-    "--thread-safe -c auto",
+    "--thread-safe -c 1000",
     "--thread-safe -c 20",
     "--isolation process -c 2",
     "-P eventlet -c 20",
@@ -116,18 +116,6 @@ def test_no_task_fails_in_any_configuration(open_project: OpenProject, redis_url
 
 
 @pytest.mark.full
-def test_tasks_that_take_turns_are_reported(open_project: OpenProject, redis_url: str) -> None:
-    with open_project(redis_url, "--thread-safe -c 2") as project:
-
-        def is_reported() -> bool:
-            check_habit(project, "global_loop")
-            return "Task global_loop takes turns" in project.worker.output
-
-        wait_until(is_reported, TIMEOUT, "two runs have overlapped")
-        assert "'[task global_loop]' and 'isolation = process'" in project.worker.wait_for_line("takes turns")
-
-
-@pytest.mark.full
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
 def test_each_task_has_a_thread_for_sync_to_async(open_project: OpenProject, redis_url: str, pool: str) -> None:
     source = load_program("prefork_habits/async_orm")
@@ -140,7 +128,7 @@ def test_each_task_has_a_thread_for_sync_to_async(open_project: OpenProject, red
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("flags", ["prefork", "", "--thread-safe -c auto", "--isolation process -c 2"])
+@pytest.mark.parametrize("flags", ["prefork", "", "--thread-safe -c 1000", "--isolation process -c 2"])
 def test_the_async_orm_works_in_any_configuration(open_project: OpenProject, redis_url: str, flags: str) -> None:
     with open_project(redis_url, flags, load_program("prefork_habits/async_orm")) as project:
         check_habit(project, "query", "run")

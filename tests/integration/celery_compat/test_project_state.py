@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
@@ -31,7 +29,7 @@ def project(
     folder = tmp_path_factory.mktemp("project")
     url = redis_module_url
     with open_client(url) as client:
-        arguments = ["-P", request.param, "-c", "auto", *AS_IN_PREFORK]
+        arguments = ["-P", request.param, "-c", "1000", *AS_IN_PREFORK]
         with Worker(folder, app="project", files=FILES, environ={"BROKER": url}, arguments=arguments) as worker:
             yield Project(client, folder, worker)
 
@@ -90,43 +88,6 @@ def test_startup_connections_are_hidden_from_tasks_with_warning(project: Project
     assert "isolation = process" in line
 
 
-def test_automatic_concurrency_is_logged(project: Project) -> None:
-    project.worker.wait_for_line(r"(gevent|eventlet), 1000 slots; more than \d+ are used .* \(concurrency = auto\)")
-
-
-def test_caching_and_sequential_writes_are_not_reported_as_overwrites(project: Project) -> None:
-    before = project.overwritten()
-    racing = [project.client.send_task("caches", [name]) for name in "ab"]
-    project.wait_for("a-connecting", "b-connecting")
-    (project.folder / "connected").touch()
-    project.wait_for("a-working", "b-working")
-    (project.folder / "b-worked").touch()
-    late = project.client.send_task("caches", ["c"])
-    project.wait_for("c-working")
-    for name in "ac":
-        (project.folder / f"{name}-worked").touch()
-    for result in (*racing, late):
-        result.get(TIMEOUT)
-    for turn in range(3):
-        project.run("takes_turns", turn)
-    assert project.overwritten() == before
-
-
-def test_overwriting_is_reported_once(project: Project) -> None:
-    results = []
-    for name in ("x", "y", "z"):
-        results.append(project.client.send_task("overwrites", [name]))
-        project.wait_for(f"{name}/started")
-        if name != "x":  # which the others overwrite in turn
-            (project.folder / name / "overwritten").touch()
-            results[-1].get(TIMEOUT)
-    (project.folder / "x/overwritten").touch()
-    for result in results:
-        result.get(TIMEOUT)
-    assert project.overwritten() == ["os.environ['CUSTOMER']", "the working directory (os.chdir)"]
-    assert re.search(r"Task overwrites sets os.environ.*, at \S+/project.py:\d+", project.worker.output)
-
-
 def is_running(pid: int) -> bool:
     try:
         return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
@@ -176,27 +137,3 @@ def test_task_ignore_result_overrides_message_before_celery_5_6_3(redis_url: str
         ignored = client.send_task("ignored", ignore_result=False)
         check_like_prefork(Project(client, tmp_path, worker))
         assert ignored.state == "PENDING"
-
-
-def test_overwriting_is_reported_with_the_lines_that_cure_it(redis_url: str, tmp_path: Path) -> None:
-    arguments = ["-l", "INFO", "--thread-safe", "-c", "2", "--children", "2"]
-    ini = {"task exports_too": {"isolation": "process"}}
-    worker = Worker(tmp_path, app="project", ini=ini, files=FILES, environ={"BROKER": redis_url}, arguments=arguments)
-    with open_client(redis_url) as client, worker:
-        project = Project(client, tmp_path, worker)
-
-        def overlap(task: str, *names: str) -> list[Any]:
-            results = []
-            for name in names:
-                results.append(client.send_task(task, [name, names[-1]]))
-                project.wait_for(f"{name}-set")
-            return [result.get(TIMEOUT) for result in results]
-
-        assert overlap("exports", "alone") == ["alone"]
-        assert overlap("exports", "again") == ["again"]
-        assert "while another running task" not in worker.output
-        for first, second in "ab", "cd":  # the report moves nothing
-            assert overlap("exports", first, second) == [second, second]
-            line = worker.wait_for_line("Task exports sets .*INVOICE.* while another running task")
-            assert "'[task exports]' and 'isolation = process'" in line
-        assert overlap("exports_too", "e", "f") == ["e", "f"]

@@ -10,7 +10,6 @@ from tests.support.polling import wait_until
 from tests.support.scene import LIGHT, Marks, OpenScene, Scene
 
 SLOTS = 1_000  # the default
-AUTO_WITHOUT_PREFETCH = ["--disable-prefetch", "-c", "auto", "--min-concurrency", "3"]
 
 
 def cases(*quick: tuple[str, bool]) -> pytest.MarkDecorator:
@@ -64,29 +63,3 @@ def test_disable_prefetch_with_child_processes(broker: str, open_scene: OpenScen
     scene.send("sleep_for_good", count=10)
     scene.start("worker", arguments=["--disable-prefetch", "-c", "2"])
     assert left_once_asleep(scene, 2) == 8
-
-
-@pytest.mark.full
-@pytest.mark.parametrize(
-    ("broker", "late"), [("redis", False), ("sqlite", True), ("classic", False), ("classic", True)]
-)
-def test_disable_prefetch_follows_the_automatic_concurrency(broker: str, late: bool, open_scene: OpenScene) -> None:
-    scene = open_scene(broker, app=LIGHT, task={"acks_late": late})
-    scene.send("sleep_for_good", count=100)
-    scene.start("worker", arguments=AUTO_WITHOUT_PREFETCH)
-    pushed = broker == "classic" and not late
-    assert left_once_asleep(scene, 3) == 97 - pushed
-
-
-@pytest.mark.full
-@pytest.mark.parametrize(("broker", "late"), [("redis", False), ("classic", True)])
-def test_disable_prefetch_lets_the_concurrency_grow(broker: str, late: bool, open_scene: OpenScene) -> None:
-    scene = open_scene(broker, app=LIGHT, task={"acks_late": late})
-    scene.send("fetch", 0.5, count=2_000)
-    scene.start("worker", arguments=AUTO_WITHOUT_PREFETCH)
-
-    def running() -> int:
-        (reply,) = scene.client.control.inspect(timeout=20, limit=1).concurrency().values()
-        return sum(row["running"] for row in reply.values())
-
-    wait_until(lambda: running() > 20, 60.0, state=running)

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.polling import wait_until
 from tests.support.projects.sites import celery_site_worker, site_worker
+from tests.support.repository.released import RELEASES
 from tests.support.scene import BROKERS, OpenScene, Scene
 
 pytestmark = pytest.mark.full
@@ -68,7 +69,7 @@ def test_only_a_starting_worker_lets_revokes_expire(open_scene: OpenScene, broke
     assert len(labels(scene)) == 4
 
 
-@pytest.mark.parametrize("release", ["", "0.11.0"])
+@pytest.mark.parametrize("release", ["", RELEASES[-1]])
 @pytest.mark.parametrize("broker", BROKERS)
 def test_tasks_that_were_parked_at_the_revoke_never_run(open_scene: OpenScene, broker: str, release: str) -> None:
     scene = open_scene(broker)

@@ -11,11 +11,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from benchmarks.services import Service
 from tests.support.monitoring.diagnosis import NODE, Shop
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scheduling.services import closed_port
+from tests.support.servers.limited_service import Service
 from tests.support.servers.rabbitmq import free_port
 from tests.support.servers.redis_server import RedisServer
 

@@ -7,7 +7,6 @@ import time
 
 import pytest
 
-from benchmarks.services import Service
 from greenworker.base.resources import cpu_count
 from tests.conftest import skip_or_fail
 from tests.support import speed
@@ -17,6 +16,7 @@ from tests.support.monitoring.dashboard import go, text_of
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
+from tests.support.servers.limited_service import Service
 from tests.support.servers.redis_server import RedisServer
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]

@@ -9,13 +9,13 @@ from dataclasses import fields
 
 import pytest
 
-from benchmarks.services import Service
 from greenworker.base.resources import cpu_count
 from greenworker.control.diagnosis.vitals import NodeVitals, TaskVitals
 from tests.support.execution.advice import sections_of, switched_on
 from tests.support.monitoring.diagnosis import NODE, Shop, wait_for_value
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
+from tests.support.servers.limited_service import Service
 from tests.support.servers.redis_server import RedisServer
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]

@@ -18,7 +18,7 @@ from tests.support.worker import run
 
 APP = "tests.support.task_modules.checkpoint_tasks:app"
 WALKERS = ("walk", "child", "early", "async", "thread", "swallow")
-ISOLATIONS = ("auto", "process")
+ISOLATIONS = ("green", "process")
 
 
 def with_store(open_scene: OpenScene, kind: str, **sections: Any) -> Scene:

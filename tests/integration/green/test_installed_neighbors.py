@@ -20,7 +20,7 @@ def test_flask_socketio_without_a_mode_is_reported(tmp_path, monkeypatch):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("isolation", ["auto", "process"])
+@pytest.mark.parametrize("isolation", ["green", "process"])
 def test_worker_runs_without_eventlet(isolation, tmp_path, redis_url):
     files = {
         "proj.py": load_program("celery_versions/project"),

@@ -25,7 +25,7 @@ def shop(open_module_scene):
     scene = open_module_scene("redis", results="redis")
     (scene.folder / "slow_package").mkdir()
     environ = {"BROKER": scene.url, "BACKEND": scene.results_url}
-    ini = {"worker": {"min_concurrency": 20}, "task green.*": {"isolation": "green"}}
+    ini = {"worker": {"concurrency": 20}, "task green.*": {"isolation": "green"}}
     with Worker(scene.folder, app="shop", ini=ini, files=FILES, environ=environ) as worker:
         yield scene.celery, worker
 
@@ -44,5 +44,5 @@ def test_a_real_cycle_is_still_an_error(shop):
 def test_the_worker_imports_nothing_that_tasks_have_not_used(shop):
     celery, worker = shop
     for _ in range(10):
-        assert celery.send_task("examined.price").get(60) == 4
+        assert celery.send_task("child.price").get(60) == 4
     assert "The unused module was imported" not in worker.output

@@ -18,7 +18,7 @@ full = pytest.mark.full
 TABLES = ["django_content_type 1", "django_content_type 2"]
 LIKE_PREFORK = ("--thread-safe", "--worker-process-signals", "-c", "20")
 SETUPS = [
-    pytest.param(("--thread-safe", "-c", "auto"), id="green"),
+    pytest.param(("--thread-safe", "-c", "1000"), id="green"),
     pytest.param(("-c", "4"), id="default", marks=full),
     pytest.param(("-P", "gevent", "--isolation", "process", "-c", "4"), id="process", marks=full),
     pytest.param(("-P", "gevent", *LIKE_PREFORK), id="gevent", marks=full),

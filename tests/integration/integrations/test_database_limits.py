@@ -61,9 +61,9 @@ def worker_with(scene: Scene, server: Postgres, flags: str, database: dict) -> W
     return make_worker(scene, server, *flags.split(), path=path, DATABASE_SETTINGS=json.dumps(database))
 
 
-def concurrency_of(scene: Scene, task: str) -> dict:
-    (reply,) = scene.client.control.inspect(timeout=20, limit=1).concurrency().values()
-    return reply[f"tests.{task}"]
+def reasons_to_wait(scene: Scene) -> list[str]:
+    (reserved,) = scene.client.control.inspect(timeout=20, limit=1).reserved().values()
+    return [each.get("waits_for") for each in reserved]
 
 
 @pytest.mark.full
@@ -72,9 +72,9 @@ def concurrency_of(scene: Scene, task: str) -> dict:
     [
         ("-c 30", OWN_POOL, "wait_in_transaction", 30),
         ("-P gevent -c 500", {}, "wait_in_transaction", 40),
-        ("--min-concurrency 40", {}, "query_and_wait", 40),
+        ("-c 1000 --children 40", {}, "query_and_wait", 40),
         ("-c 8", OWN_POOL, "query_and_wait", 8),
-        ("--min-concurrency 8", OWN_POOL, "query_and_wait", 8),
+        ("-c 1000 --children 8", OWN_POOL, "query_and_wait", 8),
         ("-P gevent -c 70", {}, "query_and_wait", 60),
         ("-P threads -c 70", {}, "wait_in_transaction", 40),
         pytest.param("-P gevent -c 100", gevent_pool(80), "query_and_wait", 80, marks=pytest.mark.packages),
@@ -100,10 +100,11 @@ def test_with_gevent_djangos_pool_keeps_its_size_and_inspect_names_it(open_scene
     ids = start_waiting(scene, 2)
     with worker_with(scene, server, "-P gevent -c 30", OWN_POOL):
         wait_until(lambda: queried(scene) == 2, timeout=60)
-        assert "waits_for" not in concurrency_of(scene, "query_and_wait")
+        assert reasons_to_wait(scene) == []
         ids += scene.send("query_and_wait", 2, count=3)  # more would stay in the queue
-        expected = {"limit": 30, "running": 2, "waiting": 3, "waits_for": "a database connection"}
-        wait_until(lambda: expected.items() <= concurrency_of(scene, "query_and_wait").items(), timeout=30)
+        expected = ["a database connection"] * 3
+        wait_until(lambda: reasons_to_wait(scene) == expected, timeout=30, state=lambda: reasons_to_wait(scene))
+        assert queried(scene) == 2
         finish(scene, ids)
 
 

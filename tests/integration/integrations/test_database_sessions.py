@@ -162,8 +162,7 @@ def test_tasks_wait_when_the_server_refuses_connections(open_scene: OpenScene, s
 def test_the_default_pool_does_not_fill_a_small_server(open_scene: OpenScene, server: Postgres) -> None:
     scene = open_scene("redis", results="redis")
     server.execute("CREATE ROLE modest LOGIN CONNECTION LIMIT 12 IN ROLE shop")
-    flags = "--min-concurrency", "2"  # as on two cores
-    with make_worker(scene, server, *flags, DATABASE_SETTINGS='{"USER": "modest"}') as worker:
+    with make_worker(scene, server, "-c", "1000", CORES="2", DATABASE_SETTINGS='{"USER": "modest"}') as worker:
         assert outcomes(scene, "hold_connection", False, 0.5, count=250) == [1] * 250
     assert "The database refused a connection" not in worker.output
 
@@ -174,10 +173,10 @@ def test_green_tasks_leave_a_small_server_to_a_task_in_a_child(open_scene: OpenS
     scene = open_scene("redis", results="redis")
     server.execute("CREATE ROLE small LOGIN CONNECTION LIMIT 8 IN ROLE shop")
     ini = {
-        "worker": {"min_concurrency": 2, "database_connections": 20},
+        "worker": {"concurrency": 1_000, "children": 2, "database_connections": 20},
         "task tests.hold_connection": {"isolation": "green"},
     }
-    with make_worker(scene, server, ini=ini, DATABASE_SETTINGS='{"USER": "small"}') as worker:
+    with make_worker(scene, server, ini=ini, CORES="2", DATABASE_SETTINGS='{"USER": "small"}') as worker:
         backlog = scene.send("hold_connection", False, 0.5, count=600)
         worker.wait_for_line("The database refused a connection", 90.0)
         assert [scene.run("count_in_session", "return") for _ in range(3)] == [1] * 3
@@ -192,7 +191,7 @@ def test_time_limits_pause_while_the_worker_fills_the_server(
 ) -> None:
     scene = open_scene("redis", results="redis")
     server.execute(f"CREATE ROLE {place} LOGIN IN ROLE shop")
-    ini = {"task tests.query_and_wait": {"isolation": "green"}, "worker": {"min_concurrency": 4}}
+    ini = {"task tests.query_and_wait": {"isolation": "green"}, "worker": {"concurrency": 1_000, "children": 4}}
     if place == "green":
         ini["task tests.hold_connection"] = {"isolation": "green"}
     with make_worker(scene, server, ini=ini, DATABASE_SETTINGS=f'{{"USER": "{place}"}}') as worker:
@@ -240,7 +239,7 @@ def test_a_deadlock_at_a_full_server_costs_one_task(open_scene: OpenScene, serve
     scene = open_scene("redis", results="redis")
     server.execute("CREATE ROLE halved LOGIN CONNECTION LIMIT 10 IN ROLE shop")
     ids = scene.send_each("hold_and_start_thread", [(number,) for number in range(5)])
-    worker = make_worker(scene, server, "--min-concurrency", "5", DATABASE_SETTINGS='{"USER": "halved"}')
+    worker = make_worker(scene, server, "-c", "1000", "--children", "5", DATABASE_SETTINGS='{"USER": "halved"}')
     with other_clients(server, "halved", 5), worker:
         wait_until(lambda: queried(scene) == 5, timeout=60)
         (scene.folder / "go").touch()

@@ -158,7 +158,7 @@ def test_in_a_named_pool_twenty_tasks_need_no_room(scene, server, pool):
 def test_as_many_as_in_prefork_need_no_room_and_a_refused_task_waits(scene, server):
     server.execute("ALTER ROLE shop CONNECTION LIMIT 20")
     ids = start_waiting(scene, 19)
-    start(scene, server.url(), "--min-concurrency 22")
+    start(scene, server.url(), "-c 200 --children 22")
     wait_until(lambda: queried(scene) == 19, timeout=60)
     ids += start_waiting(scene, 3)
     wait_until(lambda: "too many" in server.log, timeout=60)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from tests.conftest import skip_or_fail
-from tests.support.celery_compat.advice import ask_doctor
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres, missing
@@ -44,9 +43,10 @@ def run_backlog(scene, task, count):
     return set(outcomes)
 
 
-def start_mixed(scene, server, *, free, flags="-c auto", **setup):
+def start_mixed(scene, server, *, free, cores=2, flags="", **setup):
     """Start workers whose children, and then their green threads, have taken all the connections that they can use."""
-    workers = start(scene, server, free=free, flags=flags, sections=MIXED, **setup)
+    flags = flags or f"-c 1000 --children {cores}"
+    workers = start(scene, server, free=free, cores=cores, flags=flags, sections=MIXED, **setup)
     pids, count = {worker.pid for worker in workers}, min(free, 8)
     assert run_backlog(scene, "query", 5 * count).isdisjoint(pids)
     assert run_backlog(scene, "green_query", 15 * count) <= pids
@@ -81,7 +81,7 @@ def test_a_child_gets_a_connection_from_idle_and_from_busy_green_tasks(scene, se
     assert all(isinstance(scene.outcome(each), int) for each in backlog)
 
 
-@pytest.mark.parametrize("flags", ["", "--isolation green -c auto"], ids=["child", "green"])
+@pytest.mark.parametrize("flags", ["", "--isolation green -c 1000"], ids=["child", "green"])
 def test_tasks_fail_soon_if_no_connection_can_become_free(scene, server, flags):
     start(scene, server, free=0, flags=flags)
     backlog = scene.send("rare_query", 0, count=30)
@@ -90,7 +90,7 @@ def test_tasks_fail_soon_if_no_connection_can_become_free(scene, server, flags):
     assert "too many connections" in str(scene.outcome(scene.call("nested_query").id))
 
 
-@pytest.mark.parametrize("flags", ["", "--thread-safe -c auto"], ids=["child", "green"])
+@pytest.mark.parametrize("flags", ["", "--thread-safe -c 1000"], ids=["child", "green"])
 def test_an_async_engine_loses_no_task_beside_a_pooled_one(scene, server, flags):
     start(scene, server, free=4, flags=flags)
     backlog = [scene.call(task, 0.3).id for _ in range(50) for task in ("query", "async_query")]
@@ -108,18 +108,9 @@ def test_a_child_does_not_wait_for_the_long_run_of_another_child(scene, server):
 
 @pytest.mark.parametrize("free", [50, 2])
 def test_a_running_task_keeps_the_connection_of_its_child(scene, server, free):
-    start_mixed(scene, server, free=free, flags="-c 4" if free > 2 else "-c auto")
+    start_mixed(scene, server, free=free, flags="-c 4" if free > 2 else "")
     result = scene.call("keep_state")
     wait_until(lambda: server.execute("SELECT 1 FROM pg_stat_activity WHERE application_name = 'kept'"))
     run_backlog(scene, "green_query", 25)
     (scene.folder / "go on").touch()
     assert scene.outcome(result.id) == "kept"
-
-
-def test_the_doctor_does_not_propose_a_task_that_keeps_a_lock_across_commits(scene, server):
-    start(scene, server, free=50, flags="-c 4")
-    backlog = scene.send_each("lock_across_commits", [[key] for key in range(120)])
-    assert [scene.outcome(each) for each in backlog] == [True] * 120
-    advice = ask_doctor(scene)
-    assert (advice.suits, advice.green) == ({"tests.lock_across_commits": "process"}, set())
-    assert any("leaves a lock or a setting in a pooled connection" in each for each in advice.findings)

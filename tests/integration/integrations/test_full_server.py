@@ -84,9 +84,8 @@ def test_no_task_of_sqlalchemy_fails_beside_children_at_a_japanese_server(open_s
         restart_with(server, "lc_messages = 'ja_JP.UTF-8'")
         environ = {"BROKER": scene.url, "BACKEND": scene.results_url, "DATABASE": server.url()}
         environ |= {"CORES": "2", "POOL": "QueuePool"}
-        with scene.worker(
-            environ=environ, arguments=["-c", "auto"], **{"task tests.green_query": {"isolation": "green"}}
-        ):
+        arguments = ["-c", "1000", "--children", "2"]
+        with scene.worker(environ=environ, arguments=arguments, **{"task tests.green_query": {"isolation": "green"}}):
             for task in "query", "green_query":
                 assert {type(each) for each in outcomes(scene, task, 0.3, count=30)} == {int}
         assert "残りの接続" in server.log

@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from benchmarks.services import Service
 from greenworker.cli.main import run
 from greenworker.errors import EXIT_CONFIG
 from tests.support.execution.isolation import BEGIN_GREEN
 from tests.support.scheduling.services import Shop
+from tests.support.servers.limited_service import Service
 
 DRIVERS = """
 import sqlite3, grpc, django.conf, django.db

@@ -11,7 +11,7 @@ from tests.support.worker import REPOSITORY
 
 
 @pytest.mark.packages
-@pytest.mark.parametrize("isolation", ["auto", "process"])
+@pytest.mark.parametrize("isolation", ["green", "process"])
 def test_warns_only_of_a_green_task_that_uses_it(open_scene: OpenScene, isolation: str) -> None:
     scene = open_scene("redis", results="redis", app="project")
     page = scene.folder / "project.py"
@@ -30,6 +30,6 @@ def test_warns_only_of_a_green_task_that_uses_it(open_scene: OpenScene, isolatio
         scene.run("idle")
         assert not reported()
         assert scene.run("fetch", page.as_uri()) == [page.read_text()] * 2
-        assert reported() == (isolation == "auto")
+        assert reported() == (isolation == "green")
     warnings = [line for line in worker.output.splitlines() if "WARNING" in line and "pycurl" in line]
-    assert ["Task tests.fetch uses pycurl" in line for line in warnings] == [True] * (isolation == "auto")
+    assert ["Task tests.fetch uses pycurl" in line for line in warnings] == [True] * (isolation == "green")

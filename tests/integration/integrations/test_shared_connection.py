@@ -19,7 +19,7 @@ from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.servers.postgres import Postgres, missing
 from tests.support.servers.proxy import Proxy
-from tests.support.worker import Ini, Worker
+from tests.support.worker import Worker
 
 LOGGED = "keeps other tasks waiting for a database connection"
 FILES = {"project.py": load_program("shared_connection/project")}
@@ -37,12 +37,10 @@ def server(request: pytest.FixtureRequest) -> Iterator[Postgres]:
 
 @pytest.fixture
 def start(server: Postgres, redis_url: str, tmp_path: Path) -> Iterator[Start]:
-    def start(
-        driver: str, *arguments: str, open_at: str = "worker_process_init", ini: Ini = BEGIN_GREEN
-    ) -> tuple[Worker, Celery]:
+    def start(driver: str, *arguments: str, open_at: str = "worker_process_init") -> tuple[Worker, Celery]:
         database = "notes.db" if driver == "sqlite3" else server.url()
         environ = {"BROKER": redis_url, "DRIVER": driver, "DATABASE": database, "OPEN_AT": open_at}
-        worker = Worker(tmp_path, app="project", ini=ini, files=FILES, environ=environ, arguments=arguments)
+        worker = Worker(tmp_path, app="project", ini=BEGIN_GREEN, files=FILES, environ=environ, arguments=arguments)
         return stack.enter_context(worker), stack.enter_context(celery_client(redis_url, redis_url))
 
     with closing(sqlite3.connect(tmp_path / "notes.db")) as file:
@@ -55,13 +53,6 @@ def pids(client: Celery, calls: list[tuple[Any, ...]]) -> list[int]:
     """Run the calls, each a task's name and its arguments, and return the process of each."""
     results = [client.send_task(name, args) for name, *args in calls]
     return [result.get(timeout=60) for result in results]
-
-
-@pytest.mark.full
-def test_by_default_the_examination_finds_the_connection(start: Start) -> None:
-    worker, client = start("psycopg2", "-c", "2", ini={})
-    assert worker.pid not in pids(client, [("work", 0.2)] * 30)
-    worker.wait_for_line(r"Task work uses project.shared\['connection'\], which stays open")
 
 
 @pytest.mark.environment("driver")
@@ -166,7 +157,7 @@ def test_nobody_commits_what_a_stopped_task_has_left_open(server, open_scene, dr
 @pytest.mark.full
 @pytest.mark.every_environment
 @pytest.mark.parametrize(
-    "arguments", ["", "--thread-safe -c auto", "--isolation green -c 8", "--isolation process -c 2"], ids=repr
+    "arguments", ["", "--thread-safe -c 1000", "--isolation green -c 8", "--isolation process -c 2"], ids=repr
 )
 def test_overlapping_runs_on_a_global_session_commit_whole_transactions(server, open_scene, arguments):
     scene = open_scene("redis", results="redis", app="stopped")
@@ -195,37 +186,25 @@ def test_overlapping_runs_on_a_global_session_commit_whole_transactions(server, 
 
 @pytest.mark.full
 @pytest.mark.every_environment
-@pytest.mark.parametrize(
-    ("calls", "arguments"),
-    [
-        ("in the transaction", "--thread-safe -c 4"),
-        ("afterwards", "--thread-safe -c auto"),
-        ("afterwards", "--isolation process -c 2"),
-    ],
-)
-def test_a_slow_run_on_a_global_session_is_reported_if_it_holds_up_later_ones(server, open_scene, calls, arguments):
+@pytest.mark.parametrize("arguments", ["--thread-safe -c 1000", "--isolation process -c 2"], ids=repr)
+def test_a_run_that_is_slow_after_its_commit_on_a_global_session_holds_up_no_other(server, open_scene, arguments):
     scene = open_scene("redis", results="redis", app="slow_customer")
     (scene.folder / "slow_customer.py").write_text(load_program("shared_connection/slow_customer"))
     server.execute("DELETE FROM notes")
-    with scene.worker(arguments=arguments.split(), environ={"DATABASE": server.url()}) as worker:
-        results = [scene.call("write", 1, calls)]
+    with scene.worker(arguments=arguments.split(), environ={"DATABASE": server.url()}):
+        slow = scene.call("write", 1, kwargs={"calls_service": True})
         try:
             wait_until((scene.folder / "called").exists, 30.0)
-            results.append(scene.call("write", 2))
-            if calls == "in the transaction":  # this run has to wait, and that reveals the Session
-                worker.wait_for_line("scoped_session")
-            else:
-                results[1].get(timeout=30)
+            scene.call("write", 2).get(timeout=30)
         finally:
             (scene.folder / "answer").touch()
-        for result in results:
-            result.get(timeout=30)
+        slow.get(timeout=30)
     assert sorted(server.execute("SELECT number FROM notes")) == [(1,), (2,)]
 
 
 @pytest.mark.full
 @pytest.mark.every_environment
-@pytest.mark.parametrize("arguments", ["--thread-safe -c auto", "--isolation green -c 4", "-c 2"], ids=repr)
+@pytest.mark.parametrize("arguments", ["--thread-safe -c 1000", "--isolation green -c 4", "-c 2"], ids=repr)
 def test_a_run_keeps_its_objects_in_a_global_session_after_a_commit(server, open_scene, arguments):
     scene = open_scene("redis", results="redis", app="kept_object")
     (scene.folder / "kept_object.py").write_text(load_program("shared_connection/kept_object"))

@@ -46,7 +46,7 @@ def rows(server):
     ("shared", "flags", "driver"),
     [
         ("connection", "-c 4", "psycopg2"),
-        ("connection", "-c auto", "psycopg"),
+        ("connection", "-c 1000", "psycopg"),
         ("connection", "-c 4 --isolation process", "psycopg2"),
         ("connection", "-c 4 -P gevent --thread-safe", "psycopg2"),
         ("session", "-c 4", "psycopg2"),

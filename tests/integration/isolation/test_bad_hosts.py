@@ -56,7 +56,7 @@ def urls(tmp_path_factory):
 @pytest.fixture(scope="module", params=quick_only(["gevent", "eventlet"], "gevent"))
 def project(request, open_module_scene):
     project = Webhooks(open_module_scene("redis", results="redis"))
-    ini = {"worker": {"pool": request.param, "concurrency": "auto"}}
+    ini = {"worker": {"pool": request.param, "concurrency": 1_000}}
     files = {"webhooks.py": load_program("services/webhooks")}
     with Worker(project.scene.folder, app="webhooks", ini=ini, files=files, environ=project.environ) as project.process:
         yield project

@@ -14,7 +14,7 @@ from tests.support.polling import wait_until
 pytestmark = pytest.mark.full
 
 HASTY = SOURCE + "from greenworker.execution.isolation.children import pool\npool.IDLE_TIMEOUT = 0.5\n"
-ONE_GREEN_TASK = {"task tests.charge": {"isolation": "green"}}
+ONE_GREEN_TASK = {"task tests.report": {"isolation": "green"}}
 
 
 @pytest.fixture

@@ -66,7 +66,7 @@ def scene(open_module_scene: OpenScene) -> Iterator[Scene]:
 
 def errors_of(scene: Scene, name: str, runs: int) -> dict[str, int]:
     """Return the kinds of the task's bad runs. The worker counts a run after it has stored the result."""
-    wait_until(lambda: facts_of(scene, f"tests.{name}")["tally"]["runs"]["all"] >= runs)
+    wait_until(lambda: facts_of(scene, f"tests.{name}")["tally"]["ended"] >= runs)
     return facts_of(scene, f"tests.{name}")["tally"]["errors"]
 
 
@@ -86,7 +86,7 @@ def test_task_with_one_global_socket_never_fails_in_a_prefork_project(open_scene
         for name in "raises", "warns":
             assert {type(each) for each in run_all(scene, name, ftp_port, count=50)} == {int}
         sections = sections_of(proposal(scene))
-    assert sections["task tests.raises"] == sections["task tests.warns"] == {"isolation": "process"}
+    assert not sections.keys() & {"task tests.raises", "task tests.warns"}, "only the owner may turn them green"
 
 
 def test_a_future_of_another_loop_is_a_sign_of_sharing(scene: Scene) -> None:

@@ -65,7 +65,7 @@ def test_as_many_children_as_prefork_keeps_outlast_a_lull(open_scene: OpenScene)
 
 
 @full
-@pytest.mark.parametrize("flags", ["-c 1 -P gevent", "--max-tasks-per-child 1 --isolation auto", "--min-concurrency 1"])
+@pytest.mark.parametrize("flags", ["-c 1 -P gevent", "--max-tasks-per-child 1 --isolation green"])
 def test_other_flags_allow_green_tasks(open_scene: OpenScene, flags: str) -> None:
     scene = open_scene("redis", results="redis")
     with shop(scene, "celery", *flags.split(), **BEGIN_GREEN) as worker:
@@ -83,9 +83,9 @@ def test_concurrency_for_green_threads_does_not_become_as_many_children(open_sce
 @pytest.mark.parametrize(
     "flags",
     [
-        "--min-concurrency 20 --isolation process",
-        "--min-concurrency 20",
-        "--min-concurrency 20 --max-tasks-per-child 1",
+        "-c 1000 --children 20 --isolation process",
+        "-c 1000 --children 20",
+        "-c 1000 --children 20 --max-tasks-per-child 1",
         "-c 20",
     ],
 )

@@ -38,8 +38,7 @@ def scene(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Itera
 
 
 def test_nothing_is_patched(scene: Scene) -> None:
-    """The first runs are examined, which hooks into new threads meanwhile."""
-    wait_until(lambda: scene.run("patched_names") == [], 90, "no patches", lambda: scene.run("patched_names"))
+    assert scene.run("patched_names") == []
 
 
 @pytest.mark.parametrize(

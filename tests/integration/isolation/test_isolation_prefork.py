@@ -27,7 +27,7 @@ def project_worker(scene: Scene, *arguments: str, **settings: object) -> Worker:
 @pytest.fixture(scope="module")
 def scene(open_module_scene: OpenScene) -> Iterator[Scene]:
     scene = open_module_scene("redis", results="redis")
-    with project_worker(scene, "--children", "2", "--min-concurrency", "2", worker_max_tasks_per_child=1):
+    with project_worker(scene, "-c", "1000", "--children", "2", worker_max_tasks_per_child=1):
         yield scene
 
 

@@ -25,7 +25,7 @@ SECTIONS: dict[str, Any] = {
     "limit tests.refresh": {"debounce": "2s per argument product"},
     "limit tests.serial": {"debounce": "2s per header shop", "max_running": "1 per header shop"},
 }
-CASES = [f"{broker} {app} {where}" for broker in BROKERS for app in ("celery", "app") for where in ("auto", "process")]
+CASES = [f"{broker} {app} {where}" for broker in BROKERS for app in ("celery", "app") for where in ("green", "process")]
 
 
 class Shop(Scene):
@@ -52,7 +52,7 @@ def open_shop(folder: Path, request: pytest.FixtureRequest, broker: str, app: st
     return Shop(folder, url, app=f"tests.support.task_modules.debounced_tasks:{app}", results=results, **SECTIONS)
 
 
-@pytest.fixture(scope="module", params=quick_only(CASES, "redis celery auto"))
+@pytest.fixture(scope="module", params=quick_only(CASES, "redis celery green"))
 def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     broker, app, isolation = request.param.split()
     with open_shop(tmp_path_factory.mktemp("debounce"), request, broker, app) as shop:

@@ -532,7 +532,7 @@ def test_huge_backlog_of_one_key_needs_little_memory(tmp_path: Path, request: py
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("isolation", ["auto", "process"])
+@pytest.mark.parametrize("isolation", ["green", "process"])
 def test_breaker_for_dead_host_spares_healthy_one(
     isolation: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:

@@ -21,7 +21,7 @@ from tests.support.task_modules.service_tasks import down_file
 FAIR = {"fair": "per argument account"}
 CAPPED = {"max_running": "2 per argument account"}
 FOUR_SLOTS = {"worker": {"concurrency": 4}}
-AUTO = {"arguments": ["--thread-safe", "-c", "auto"]}
+ROOMY = {"arguments": ["--thread-safe", "-c", "1000"]}
 SIBLING, UNLIMITED = "tests.rate.other", "tests.free.plain"
 full = pytest.mark.full
 
@@ -66,10 +66,10 @@ def scene(broker: str, request: pytest.FixtureRequest, tmp_path: Path) -> Iterat
         pytest.param("rabbitmq", CAPPED, FOUR_SLOTS, id="capped-rabbitmq"),
         pytest.param("redis", CAPPED, FOUR_SLOTS, id="capped-redis", marks=full),
         pytest.param("sqlite", CAPPED, FOUR_SLOTS, id="capped-sqlite", marks=full),
-        pytest.param("redis", CAPPED | {"rate_limit": "10/s", "shared": "yes"}, AUTO, id="capped-rate", marks=full),
-        pytest.param("rabbitmq", FAIR | {"rate_limit": "10/s"}, AUTO, id="rate", marks=full),
+        pytest.param("redis", CAPPED | {"rate_limit": "10/s", "shared": "yes"}, ROOMY, id="capped-rate", marks=full),
+        pytest.param("rabbitmq", FAIR | {"rate_limit": "10/s"}, ROOMY, id="rate", marks=full),
         pytest.param("redis", FAIR | {"rate_limit": "5/s per argument account"}, FOUR_SLOTS, id="key-rate", marks=full),
-        pytest.param("sqlite", FAIR | {"max_running": "4", "shared": "yes"}, AUTO, id="total-cap"),
+        pytest.param("sqlite", FAIR | {"max_running": "4", "shared": "yes"}, ROOMY, id="total-cap"),
         pytest.param("redis", FAIR | {"pause_after": "5 failures in 1m"}, FOUR_SLOTS, id="breaker", marks=full),
         pytest.param("redis", FAIR, {"worker": {"concurrency": 4, "pool": "threads"}}, id="threads", marks=full),
         pytest.param("redis", FAIR, {"arguments": ["--isolation", "process", "-c", "2"]}, id="children", marks=full),
@@ -140,7 +140,7 @@ def test_parked_tasks_return_without_the_setting(scene: FairScene, unparks: bool
     if unparks:
         scene.command("unpark")
         assert scene.waiting() == 300 - scene.finished()
-    scene.start_with({}, **AUTO)
+    scene.start_with({}, **ROOMY)
     scene.wait_finished(300)
     assert set(scene.ended()) == set(ids)
 
@@ -185,11 +185,11 @@ def test_idle_side_queue_is_deleted(scene: FairScene) -> None:
 
 @full
 @pytest.mark.parametrize("broker", BROKERS)
-def test_small_customer_passes_with_automatic_concurrency(scene: FairScene) -> None:
+def test_small_customer_passes_with_a_high_concurrency(scene: FairScene) -> None:
     scene.send(TASK, "large", 2.0, count=5_000)
-    scene.start_with(FAIR, **AUTO)
+    scene.start_with(FAIR, **ROOMY)
     assert scene.starts_before(TASK, "small") < 2_500
-    wait_until(lambda: peak_concurrency(scene.journal.lines()) > 30, 60.0, "the concurrency has grown", scene.state)
+    wait_until(lambda: peak_concurrency(scene.journal.lines()) > 30, 60.0, "many run at once", scene.state)
 
 
 @full

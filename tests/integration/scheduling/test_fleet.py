@@ -34,12 +34,13 @@ BACKLOG = 300
 CHILDREN = 2  # of each process
 MAX_WAITING = 12  # messages in a process; Celery has eight
 
-# With a number of children, the counts do not depend on the cores. With auto, green tasks have slots besides.
+# With a number of children, the counts do not depend on the cores. Green tasks have the other slots.
+# On RabbitMQ, a much larger pool would begin with a larger prefetch.
 STYLES = {
     "default": ((), {}),
-    "early": (("-c", "auto", "--children", "2"), {}),
-    "late": (("-c", "auto", "--children", "2"), {"task_acks_late": True}),
-    "processes": (("-c", "auto", "--children", "4", "--processes", "2"), {}),
+    "early": (("-c", "100", "--children", "2"), {}),
+    "late": (("-c", "100", "--children", "2"), {"task_acks_late": True}),
+    "processes": (("-c", "100", "--children", "4", "--processes", "2"), {}),
 }
 
 

@@ -24,8 +24,8 @@ pytestmark = [pytest.mark.quick_cases("redis"), pytest.mark.environment("backlog
 BACKLOG = 600
 SECONDS = {"query": 0.4, "query_in_child": 0.8}  # ten start in a second, on two cores
 REASONS = {"query": "a connection pool", "query_in_child": "a child process"}
-LIMIT = "the concurrency limit"  # which settles near what the pool allows, and may be reached first
-AUTO = ("-c", "auto")
+MANY_SLOTS = ("-c", "100")  # on RabbitMQ, a larger pool begins with a larger prefetch
+FEW_ASKERS = {"limit tests.ask*": {"max_running": 20}}  # so that the others form a backlog
 CASES = [(broker, task) for broker in (*BROKERS, "quorum") for task in SECONDS]
 
 
@@ -56,7 +56,7 @@ def backlog(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Ite
     broker, task = request.param
     queues = {"queue celery": {"max_priority": 9}} if broker == "rabbitmq" else {}
     with open_module_scene(broker, **queues) as scene:
-        start(scene, "first", *AUTO)
+        start(scene, "first", *MANY_SLOTS)
         ids = scene.send(task, SECONDS[task], count=BACKLOG, priority=6)
         wait_until(lambda: len(scene.ids("end")) >= 30, 60)
         yield Backlog(scene, task, ids)
@@ -87,19 +87,19 @@ def test_the_commands_say_what_a_task_waits_for(backlog: Backlog, capsys: pytest
 
         def is_held() -> bool:
             (reserved[:],) = inspect.reserved().values()
-            return bool(reserved) and reserved[0]["waits_for"].startswith((REASONS[task], LIMIT))
+            return bool(reserved) and reserved[0]["waits_for"].startswith(REASONS[task])
 
         wait_until(is_held, 30, "a held task", lambda: reserved[:1])
         run(["task", "-C", str(scene.folder / "client.ini"), reserved[0]["id"]])
         output = capsys.readouterr()
-        assert re.search(f"RECEIVED: waiting for ({REASONS[task]}|{LIMIT})", output.out), output
+        assert re.search(f"RECEIVED: waiting for {REASONS[task]}", output.out), output
     finally:
         (scene.folder / "lock").unlink()
 
 
 def test_a_second_worker_gets_its_share_and_no_task_counts_as_redelivered(backlog: Backlog) -> None:
     scene = backlog.scene
-    start(scene, "second", *AUTO)
+    start(scene, "second", *MANY_SLOTS)
     wait_until(lambda: len(lines(scene, "begin", node="second")) >= 30, 30)
     assert len(lines(scene, "begin", node="first")) < BACKLOG - 100
     assert not any(line["redelivered"] for line in lines(scene, "begin"))
@@ -124,7 +124,7 @@ def test_a_rate_holds_after_a_stall(open_scene: OpenScene, broker: str, pool: st
     """The stall also outlasts the pool's timeout, which is no failure while tasks are using its connections."""
     scene = open_scene(broker)
     (scene.folder / "lock").touch()
-    worker = start(scene, "first", "-P", pool, "-c", "4" if pool == "threads" else "auto")
+    worker = start(scene, "first", "-P", pool, "-c", "4" if pool == "threads" else "100")
     scene.send("limited_query", count=60)
     wait_until(lambda: scene.ids("begin"), 30)
     time.sleep(4)  # forty starts would be due by now
@@ -153,17 +153,16 @@ def test_tasks_wait_for_a_pool_whose_connections_are_in_use(open_scene: OpenScen
 @pytest.mark.parametrize("task", ["ask", "ask_in_child"])
 @pytest.mark.parametrize("broker", [*BROKERS, "quorum"])
 def test_tasks_get_the_results_of_tasks_behind_their_own_backlog(open_scene: OpenScene, broker: str, task: str) -> None:
-    """They give up before their limit would grow for runs that do not end."""
-    scene = open_scene(broker, results="redis")
+    scene = open_scene(broker, results="redis", **FEW_ASKERS)
     scene.send(task, count=150)
-    worker = start(scene, "first", *AUTO, result_backend=scene.results_url)
+    worker = start(scene, "first", *MANY_SLOTS, result_backend=scene.results_url)
     wait_until(lambda: len(scene.ids("answered")) == 150, 60, "all answers", lambda: worker.output[-2_000:])
 
 
 @pytest.mark.full
 def test_tasks_whose_subtasks_run_elsewhere_leave_their_backlog_on_the_broker(open_scene: OpenScene) -> None:
-    scene = open_scene("rabbitmq", results="redis")
-    start(scene, "first", *AUTO, result_backend=scene.results_url)
+    scene = open_scene("rabbitmq", results="redis", **{"task tests.ask_elsewhere": {"isolation": "process"}})
+    start(scene, "first", *MANY_SLOTS, "--children", "4", result_backend=scene.results_url)
     scene.send("ask_elsewhere", count=BACKLOG)
     wait_until(lambda: len(scene.ids("answered")) >= 80, 60)
     # A stall of the machine looks like one of the tasks, and makes the worker fetch more.
@@ -173,7 +172,7 @@ def test_tasks_whose_subtasks_run_elsewhere_leave_their_backlog_on_the_broker(op
 @pytest.mark.full
 @pytest.mark.parametrize("task", ["ask", "ask_async"])
 def test_an_own_apps_tasks_get_the_results_of_tasks_behind_their_backlog(open_scene: OpenScene, task: str) -> None:
-    scene = open_scene("rabbitmq", results="redis", worker={"concurrency": "auto"})
+    scene = open_scene("rabbitmq", results="redis", **FEW_ASKERS)
     (scene.folder / "own_app.py").write_text(load_program("scheduling/own_app"))
     scene.send(task, count=150)
     (worker,) = scene.start("first", app="own_app:app")
@@ -185,7 +184,7 @@ def test_a_backlog_does_not_reach_the_consumer_timeout(open_scene: OpenScene, ra
     scene = open_scene("rabbitmq")
     rabbitmq.set_consumer_timeout(15_000, 500)
     try:
-        worker = start(scene, "first", *AUTO, task_acks_late=True)
+        worker = start(scene, "first", *MANY_SLOTS, task_acks_late=True)
         scene.send("query", SECONDS["query"], count=BACKLOG)
         wait_until(lambda: len(set(scene.ids("end"))) == BACKLOG, 180)
     finally:

@@ -240,7 +240,6 @@ def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_p
     much["results_fault"] = "Connection refused"
     much["isolation"] = {**real["isolation"], "busy": 1, "max_children": 2, "waiting": 3}
     much["isolation"]["tasks"] = [{"name": "a.b", "reason": "isolation = process"}]
-    much["concurrency"] = [{"name": "a.b", "limit": 15, "running": 14, "waiting": 1_200, "reason": "runs failed"}]
     for each in much["tasks"]:
         each["lately"] = {"ended": 0, "failed": 0, "retried": 0}
     storm = {"name": "a.b", "state": "RETRY", "exception": "OSError", "count": 895, "streak": 895, "at": real["time"]}
@@ -277,7 +276,6 @@ def test_large_status_is_truncated_and_sorted_by_severity_and_hidden_tab_stops_p
     browser.wait_for(f"{text_of('running-note')}.includes('10,000, the oldest 100 are listed')")
     assert "1 busy of up to 2, 3 tasks waiting" in browser.evaluate(text_of("isolated-box"))
     assert "isolation = process" in browser.evaluate(text_of("isolated"))
-    assert "a.b 15 14 1,200 runs failed" in " ".join(browser.evaluate(text_of("concurrency-box")).split())
 
     browser.evaluate("Object.defineProperty(document, 'hidden', {value: true})")
     browser.evaluate("new Promise(done => wait(done, 100))")  # let pending requests finish

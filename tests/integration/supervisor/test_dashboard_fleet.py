@@ -57,7 +57,7 @@ class Site:
 def fleet(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[tuple[Scene, Site, dict[str, str]]]:
     """A worker that serves HTTP, a second worker on which tasks fail, and a queue without a consumer."""
     scene = open_module_scene(request.param, **{"route tests.add": {"queue": "forgotten"}})
-    sections = {"task tests.size": {"isolation": "process"}, "worker": {"concurrency": "auto"}}
+    sections = {"task tests.size": {"isolation": "process"}}
     with scene.worker(http=HTTP, **sections) as worker, scene.worker("far", worker={"queues": "far"}):
         scene.send("add", 1, 2, count=5, queue="forgotten")
         ids = {
@@ -116,24 +116,6 @@ def test_metrics_count_child_processes(fleet: tuple[Scene, Site, dict[str, str]]
     isolation = site.get("/status").json()["isolation"]
     assert isolation["tasks"] == [{"name": "tests.size", "reason": "isolation = process"}]
     assert "tests.add" in [task["name"] for task in isolation["green_tasks"]]
-
-
-def test_concurrency_limit_is_reported_per_task(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
-    scene, site, _ = fleet
-    scene.send("held", str(scene.folder / "gate"))
-
-    def running(status: Any) -> list[dict[str, Any]]:
-        return [task for task in status["concurrency"] if task["name"] == "tests.held" and task["running"]]
-
-    (task,) = running(site.wait("/status", running))
-    del task["name"]
-    assert task["limit"] >= task["running"] == 1 and "one per core" in task["reason"]
-    site.wait_for_metrics(
-        f'task_concurrency_limit{{task="tests.held"}} {task["limit"]}.0', 'tasks_held{task="tests.held"} 0.0'
-    )
-    replies = scene.client.control.inspect(timeout=DEADLINE, limit=2).concurrency()
-    assert all(row["cause"] == "fixed" for row in replies.pop(node("far")).values())
-    assert [reply["tests.held"] for reply in replies.values()] == [task]
 
 
 def test_queue_depths_are_recorded_without_open_dashboard(open_scene: OpenScene) -> None:

@@ -32,7 +32,7 @@ def variables():
 """
 
 
-@pytest.mark.parametrize("isolation", ["auto", "green"])
+@pytest.mark.parametrize("isolation", ["process", "green"])
 @pytest.mark.parametrize("processes", [[], ["--processes", "2"]], ids=["single", "supervised"])
 def test_a_reload_and_a_command_read_the_file(open_scene: OpenScene, processes: list[str], isolation: str) -> None:
     scene = open_scene("redis")

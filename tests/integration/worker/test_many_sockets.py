@@ -39,7 +39,7 @@ VIEWS = (
 INSPECTIONS = (
     *("active", "reserved", "scheduled", "query_task none", "task_history", "task_costs", "task_failures", "revoked"),
     *("slow", "stacks", "ping", "stats", "active_queues", "registered", "conf", "report", "clock", "hub", "isolation"),
-    *("concurrency", "services", "memsample", "memdump"),
+    *("services", "memsample", "memdump"),
 )
 CONTROLS = (
     *("revoke none", "unrevoke none", "revoke_by_stamped_headers batch=1", "terminate nothing"),

@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import re
+import signal
 import subprocess
 import sys
 import threading
@@ -13,16 +15,18 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from urllib.request import urlopen
 
+import psutil
 import pytest
 
-from benchmarks.services import Service
 from greenworker.app.remote.survey import survey
 from greenworker.base.resources import cpu_count
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.repository.released import RELEASES, released
 from tests.support.scene import OpenScene, Scene, node
+from tests.support.servers.limited_service import Service
 from tests.support.worker import REPOSITORY, Worker, environment, run
 
 BROKERS = ("rabbitmq", "redis", "postgresql", "sqlite")  # those that the last release has
@@ -49,15 +53,15 @@ def install(scene: Scene, kind: str, release: str) -> dict[str, str]:
 
 
 def start(
-    scene: Scene, version: str, kind: str, begins_green: bool = True, release: str = RELEASES[-1], **sections: object
+    scene: Scene, version: str, kind: str, thread_safe: bool = True, release: str = RELEASES[-1], **sections: object
 ) -> Worker:
     """Start the "old" or the "new" version, for a project of the kind "celery" or "own".
 
     The old one is ``release``, or this version if that is empty.
     """
     environ = install(scene, kind, release if version == "old" else "")
-    environ["GREENWORKER_TASK_BEGINS_GREEN"] = str(begins_green)
-    [worker] = scene.start(version, environ=environ, **sections)
+    arguments = ["--thread-safe"] if thread_safe else []
+    [worker] = scene.start(version, arguments=arguments, environ=environ, **sections)
     return worker
 
 
@@ -244,7 +248,7 @@ def test_debounced_calls_run_once_across_an_upgrade(
     assert "Traceback" not in old.output + new.output
 
 
-def test_what_the_old_worker_has_learned_moves_no_task_and_sets_no_limit(open_scene: OpenScene) -> None:
+def test_what_0_11_0_has_stored_moves_no_task_and_sets_no_limit(open_scene: OpenScene) -> None:
     scene = open_scene("redis", app="shop:app", results="redis")
 
     with Service(capacity=3 * cpu_count()).running() as host:
@@ -256,17 +260,50 @@ def test_what_the_old_worker_has_learned_moves_no_task_and_sets_no_limit(open_sc
         assert old.stop() == 0
         assert list(scene.folder.rglob("services-*.json"))
 
-        for begins_green in True, False:
-            new = start(scene, "new", "celery", begins_green, worker={"concurrency": "auto"})
-            assert (scene.run("shop.compute") == new.pid) == begins_green
-            assert (scene.run("shop.notify", host) == new.pid) == begins_green
+        for thread_safe in True, False:
+            new = start(scene, "new", "celery", thread_safe, worker={"concurrency": 10})
+            assert (scene.run("shop.compute") == new.pid) == thread_safe
+            assert (scene.run("shop.notify", host) == new.pid) == thread_safe
             assert scene.client.control.inspect(node("new"), 20.0).services()[host]["limit"] is None
             assert new.stop() == 0
             assert "Traceback" not in new.output
 
-        old = start(scene, "old", "celery", begins_green=False, release="0.11.0")
-        assert scene.run("shop.notify", host) == old.pid  # a rollback finds what it had stored
-        assert "Traceback" not in old.output
+
+def test_the_old_supervisor_serves_its_status_and_metrics_after_a_reload_onto_new_workers(
+    open_scene: OpenScene,
+) -> None:
+    scene = open_scene("redis", app="shop:app", results="redis", http={"listen": "127.0.0.1:0"})
+    supervisor = start(scene, "old", "celery", worker={"processes": 2, "concurrency": 10})
+    supervisor.wait_for_line("worker processes are ready", 60.0)
+    url = re.search(r"http://[\d.:]+", supervisor.wait_for_line("Serving HTTP at"))[0]
+
+    def get(path: str) -> str:
+        with urlopen(url + path, timeout=20) as response:
+            return response.read().decode()
+
+    def version() -> str:
+        (line,) = [line for line in scene.wait_notes(2, *scene.send("shop.plain")) if line["event"] == "start"]
+        return line["version"]
+
+    assert version() == "old"
+    old_processes = psutil.Process(supervisor.pid).children()
+    installed = released(RELEASES[-1], scene.folder)
+    installed.rename(scene.folder / "uninstalled")
+    installed.symlink_to(REPOSITORY)
+    supervisor.send(signal.SIGHUP)
+    wait_until(lambda: not any(each.is_running() for each in old_processes), 90.0, state=lambda: supervisor.output)
+    assert version() == "new"
+
+    with Service().running() as host:
+
+        def is_listed() -> bool:
+            scene.run("shop.notify", host)
+            hosts = [row["host"] for row in json.loads(get("/status"))["services"]]
+            return host in hosts and f'{{host="{host}"}}' in get("/metrics")
+
+        wait_until(is_listed, 60.0, "the host in the status and the metrics", lambda: supervisor.output)
+    assert supervisor.stop() == 0
+    assert "Traceback" not in supervisor.output
 
 
 @pytest.mark.parametrize("broker", BROKERS)
@@ -274,7 +311,7 @@ def test_an_old_worker_runs_the_tasks_that_were_parked_for_their_turn(broker: st
     """The key of ``max_running`` implies ``fair``, so these side queues appear without any new setting."""
     limit = {"limit shop.limited": {"max_running": "10 per argument account"}}
     scene = open_scene(broker, app="shop:app", results="redis", **limit)
-    new = start(scene, "new", "celery", begins_green=False, worker={"concurrency": 2})
+    new = start(scene, "new", "celery", thread_safe=False, worker={"concurrency": 2})
     ids = scene.send_each("shop.limited", [(None, account) for account in "abc" for _ in range(100)])
 
     def is_parked() -> bool:

@@ -18,6 +18,9 @@ from django.db.models.expressions import RawSQL
 from shop.models import Order
 from sqlalchemy import create_engine, text
 
+if cores := os.environ.get("CORES"):
+    os.sched_getaffinity = lambda pid: set(range(int(cores)))
+
 DSN = f"postgresql://shop@127.0.0.1:{settings.DATABASES['default']['PORT']}/shop"
 shared = {}
 

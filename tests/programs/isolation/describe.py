@@ -14,7 +14,6 @@ EXPECTED = (
     "threading.Thread.start",
     "socket.socketpair",
 )
-EXPECTED += ("os.putenv", "os.openpty")  # the examination wraps them
 # Children keep the patch that loads CA certificates on demand.
 LAZY_ROOTS = (
     *("load_verify_locations", "set_default_verify_paths", "get_ca_certs", "cert_store_stats"),

@@ -21,7 +21,7 @@ def price(is_rare=False):
 
 
 app.task(name="green.price")(price)
-app.task(name="examined.price")(price)
+app.task(name="child.price")(price)
 
 
 @app.task(name="green.circle")

@@ -8,7 +8,6 @@ from pathlib import Path
 from celery import Celery
 from sqlalchemy import create_engine, pool, text
 from sqlalchemy.ext.asyncio import create_async_engine
-from sqlalchemy.orm import Session
 
 os.sched_getaffinity = lambda pid: set(range(int(os.environ["CORES"])))
 
@@ -43,16 +42,6 @@ async def query_async(seconds):
 @app.task(name="tests.async_query")
 def async_query(seconds):
     return asyncio.run(query_async(seconds))
-
-
-@app.task(name="tests.lock_across_commits")
-def lock_across_commits(key):
-    """Return whether the connection that unlocks is the one that has locked."""
-    with Session(engine) as session:
-        session.execute(text("SELECT pg_advisory_lock(:key)"), {"key": key})
-        session.commit()
-        time.sleep(0.2)
-        return session.scalar(text("SELECT pg_advisory_unlock(:key)"), {"key": key})
 
 
 @app.task(name="tests.keep_state")

@@ -11,92 +11,80 @@ from celery import Celery
 from greenworker.base.current import current_run
 from greenworker.base.observations import CallEnded
 
+KEY = "test"
+
 app = Celery("callers", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 
 
-def with_urllib(url, key):
-    urllib.request.urlopen(urllib.request.Request(url, headers={"X-Api-Key": key}))
+def with_urllib(url):
+    urllib.request.urlopen(url)
 
 
-def with_requests(url, key):
+def with_requests(url):
     import requests
 
-    requests.get(url, auth=("shop", key), headers={"Idempotency-Key": os.urandom(8).hex()})
+    requests.get(url)
 
 
-def with_httpx(url, key):
+def with_httpx(url):
     import httpx
 
-    httpx.Client(headers={"Private-Token": key}).get(url)
+    httpx.Client().get(url)
 
 
-async def with_async_httpx(url, key):
+async def with_async_httpx(url):
     import httpx
 
-    async with httpx.AsyncClient(auth=("shop", key)) as client:
+    async with httpx.AsyncClient() as client:
         await client.get(url)
 
 
-def with_httpx2(url, key):
+def with_httpx2(url):
     import httpx2
 
-    httpx2.get(url, headers={"api-key": key})
+    httpx2.get(url)
 
 
-async def with_aiohttp(url, key):
+async def with_aiohttp(url):
     import aiohttp
 
-    async with aiohttp.ClientSession(headers={"X-Shopify-Access-Token": key}, raise_for_status=True) as session:
+    async with aiohttp.ClientSession(raise_for_status=True) as session:
         await session.get(url)
 
 
-async def with_aiohttp_auth(url, key):
-    import aiohttp
-
-    async with aiohttp.ClientSession(auth=aiohttp.BasicAuth("shop", key)) as session:
-        await session.get(url)
-
-
-async def with_aiohttp_headers(url, key):
-    import aiohttp
-
-    async with aiohttp.ClientSession(headers={"X-Goog-Api-Key": os.urandom(8).hex()}) as session:
-        await session.get(url, headers={"x-goog-api-key": key})
-
-
-def with_openai(url, key):
+def with_openai(url):
     import openai
 
-    openai.OpenAI(base_url=url, api_key=key, max_retries=0).models.list()
+    openai.OpenAI(base_url=url, api_key=KEY, max_retries=0).models.list()
 
 
-async def with_anthropic(url, key):
+async def with_anthropic(url):
     import anthropic
 
-    async with anthropic.AsyncAnthropic(base_url=url, api_key=key, max_retries=0) as client:
+    async with anthropic.AsyncAnthropic(base_url=url, api_key=KEY, max_retries=0) as client:
         await client.models.list()
 
 
-def with_stripe(url, key):
+def with_stripe(url):
     import stripe
 
     stripe.enable_telemetry = False
-    stripe.StripeClient(key, base_addresses={"api": url}, max_network_retries=0).v1.customers.list()
+    stripe.StripeClient(KEY, base_addresses={"api": url}, max_network_retries=0).v1.customers.list()
 
 
-def with_slack_sdk(url, key):
+def with_slack_sdk(url):
     import slack_sdk
 
-    slack_sdk.WebClient(key, base_url=f"{url}/", retry_handlers=[]).auth_test()
+    slack_sdk.WebClient(KEY, base_url=f"{url}/", retry_handlers=[]).auth_test()
 
 
-def call(client, url, key):
+def call(client, url):
     seen = []
     run_class = type(current_run())
     original = run_class.observe
     run_class.observe = lambda run, observation: seen.append(observation)
     with suppress(Exception):  # most clients raise for the status
-        if pending := globals()[f"with_{client}"](url, key):
+        if pending := globals()[f"with_{client}"](url):
             asyncio.run(pending)
     run_class.observe = original
     return [each._asdict() for each in seen if isinstance(each, CallEnded)]

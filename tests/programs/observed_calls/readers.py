@@ -9,6 +9,8 @@ import urllib.request
 import redis
 from celery import Celery
 
+from benchmarks.profiling import avoid_profiler_crash
+
 app = Celery("readers", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 steps = redis.Redis.from_url(os.environ["BACKEND"], socket_timeout=90)
 PROMPT = {"model": "any", "max_tokens": 9, "messages": []}
@@ -172,6 +174,7 @@ def count_calls():
 def count_hooks(client, url):
     """Return how many functions of the observers a call runs."""
     files = []
+    avoid_profiler_crash()
     sys.setprofile(lambda frame, *event: files.append(frame.f_code.co_filename))
     try:
         if pending := globals()[f"with_{client}"](url, Reading("finish")):

@@ -1,7 +1,6 @@
 """Tasks for ``with_django`` that are right in prefork, and fail if a whole backlog starts at once."""
 
 import os
-import subprocess
 import threading
 import time
 
@@ -14,7 +13,6 @@ from shop.models import Order
 
 from greenworker.base.resources import cpu_count
 
-calls = []
 barrier = threading.Barrier(2 * cpu_count())
 engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.QueuePool, pool_size=4, max_overflow=0)
 redis_pools = {
@@ -22,16 +20,6 @@ redis_pools = {
     "blocking redis": redis.BlockingConnectionPool.from_url(os.environ["BROKER_URL"], max_connections=4),
 }
 running = []
-
-
-@shared_task(name="tests.call_partner")
-def call_partner():
-    """The partner takes ten calls at once."""
-    if len(calls) >= 10:
-        raise ConnectionRefusedError
-    calls.append(None)
-    time.sleep(0.05)
-    calls.pop()
 
 
 @shared_task(name="tests.meet")
@@ -59,21 +47,6 @@ def hold_own_connection(library):
         time.sleep(0.02)
     running.pop()
     return count
-
-
-@shared_task(name="tests.run_program")
-def run_program(script):
-    """Return how many were running when it ended."""
-    running.append(None)
-    subprocess.run(["bash", "-c", script], check=True)
-    count = len(running)
-    running.pop()
-    return count
-
-
-@shared_task(name="tests.wait_for_program")
-def wait_for_program():
-    return run_program("sleep 1.5")
 
 
 @shared_task(name="tests.take_number")

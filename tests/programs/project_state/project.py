@@ -7,7 +7,6 @@ import os
 import socket
 import subprocess
 import threading
-import time
 from pathlib import Path
 
 import django
@@ -67,12 +66,6 @@ def set_up(**_):
     translation.activate("de")
 
 
-def wait_for(name):
-    deadline = time.monotonic() + 40
-    while not Path(name).exists() and time.monotonic() < deadline:
-        time.sleep(0.01)
-
-
 @app.task(name="look")
 def look():
     return [
@@ -124,46 +117,6 @@ def links(self, name):
 @app.task(name="ignored", ignore_result=True)
 def ignored():
     return 1
-
-
-@app.task(name="overwrites", bind=True)
-def overwrites(self, name):
-    self.customer = os.environ["CUSTOMER"] = name
-    Path(HOME, name).mkdir()
-    os.chdir(Path(HOME, name))
-    Path(HOME, name, "started").touch()
-    wait_for(Path(HOME, name, "overwritten"))
-    os.chdir(HOME)
-
-
-HOME = Path.cwd()
-
-
-def exports(name, last):
-    os.environ["INVOICE"] = name
-    Path(f"{name}-set").touch()
-    wait_for(f"{last}-set")
-    return os.environ["INVOICE"]
-
-
-app.task(name="exports")(exports)
-app.task(name="exports_too")(exports)
-
-
-@app.task(name="caches", bind=True, client=None)
-def caches(self, name):
-    if self.client is None:
-        Path(f"{name}-connecting").touch()
-        wait_for("connected")
-        self.client = object()
-    self.mode = os.environ["MODE"] = "-".join(["always", "the", "same"])
-    Path(f"{name}-working").touch()
-    wait_for(f"{name}-worked")
-
-
-@app.task(name="takes_turns", bind=True)
-def takes_turns(self, value):
-    self.turn = value
 
 
 @app.task(name="spawns")

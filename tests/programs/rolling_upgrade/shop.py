@@ -9,7 +9,7 @@ import greenworker
 from tests.support.journal import note
 
 # Right after a release, both have the same __version__. The old one is unpacked in this folder.
-VERSION = "old" if Path(greenworker.__file__).is_relative_to(Path(__file__).parent) else "new"
+VERSION = "old" if Path(greenworker.__file__).resolve().is_relative_to(Path(__file__).resolve().parent) else "new"
 
 if os.environ["KIND"] == "own":
     app = greenworker.App("shop")

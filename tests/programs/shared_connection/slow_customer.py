@@ -20,11 +20,8 @@ def call_slow_service():
 
 
 @app.task(name="tests.write")
-def write(number, calls=None):
-    with session.begin():
-        with session.begin_nested():
-            session.execute(sqlalchemy.text(f"INSERT INTO notes VALUES ({number})"))
-        if calls == "in the transaction":
-            call_slow_service()
-    if calls == "afterwards":
+def write(number, calls_service=False):
+    with session.begin(), session.begin_nested():
+        session.execute(sqlalchemy.text(f"INSERT INTO notes VALUES ({number})"))
+    if calls_service:
         call_slow_service()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -28,13 +27,6 @@ class Project:
 
     def wait_for(self, *names: str) -> None:
         wait_until(lambda: all((self.folder / name).exists() for name in names), TIMEOUT, f"the files {names}")
-
-    def overwritten(self) -> list[str]:
-        """Return what the worker has reported as overwritten so far."""
-        marker = self.client.send_task("takes_turns", [0])
-        marker.get(TIMEOUT)
-        self.worker.wait_for_line(rf"{marker.id}\] succeeded", TIMEOUT)
-        return re.findall(r"sets (.*) while another running task", self.worker.output)
 
 
 @contextmanager

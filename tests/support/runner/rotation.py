@@ -18,7 +18,7 @@ BROKERS = {"rabbitmq", "classic", "quorum", "redis", "postgresql", "sqlite", "sq
 POOLS = {"gevent", "eventlet", "threads", "solo"}
 CHILD = {"process", "child", "children"}
 APPS = {"celery", "project", "app", "native", "own"}
-WORDS = BROKERS | POOLS | CHILD | APPS | {"green", "auto", "long", "short"}
+WORDS = BROKERS | POOLS | CHILD | APPS | {"green", "long", "short"}
 
 # The tests of brokers, pools and faults
 EACH_BROKER_AND_POOL = ("tests/integration/broker/", "tests/unit/pool/", "tests/unit/green/", "tests/fault/")

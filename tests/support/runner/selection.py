@@ -25,7 +25,7 @@ ALSO_TESTED_IN = {
     "control": ["integration/diagnosis"],
     "django": ["integration/integrations"],
     "execution": [
-        f"integration/{each}" for each in ("adaptive", "isolation", "limits", "scheduling", "sharing", "watchdog")
+        f"integration/{each}" for each in ("calls", "isolation", "limits", "scheduling", "sharing", "watchdog")
     ],
     "pool": ["fault", "integration/worker"],
     "protocol": ["conformance"],

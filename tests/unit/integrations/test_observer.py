@@ -1,6 +1,6 @@
 """The hooks' guards against library versions that differ.
 
-tests/integration/adaptive/test_services.py has the real libraries.
+tests/integration/calls/test_services.py has the real libraries.
 """
 
 import logging

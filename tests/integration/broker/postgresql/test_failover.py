@@ -109,7 +109,7 @@ def test_chord_waits_for_parts_that_the_failover_has_lost(replicated, open_scene
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("lags", "isolation"), [(True, "auto"), (True, "process"), (False, "auto")])
+@pytest.mark.parametrize(("lags", "isolation"), [(True, "green"), (True, "process"), (False, "green")])
 def test_task_whose_ack_is_pending_runs_again_only_if_its_result_was_lost(replicated, open_scene, lags, isolation):
     scene = open_scene(url=replicated.url, results=replicated.url, task={"isolation": isolation})
     gate = scene.folder / "gate"

@@ -158,7 +158,7 @@ def test_wrong_password_provider_is_explained(postgresql_url, provider, error, t
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("parameter", "kind", "isolation"),
-    [("django_database=default", "native", "auto"), ("password_provider=tokens.base:token", "celery", "process")],
+    [("django_database=default", "native", "green"), ("password_provider=tokens.base:token", "celery", "process")],
 )
 def test_each_connection_gets_a_new_password(own_server, tmp_path, parameter, kind, isolation):
     [(rules,)] = own_server.execute("SHOW hba_file")

@@ -127,7 +127,7 @@ def test_projects_tests_send_nothing_to_its_development_database(
     assert query(url, "SELECT current_schema") == [(None,)]
 
 
-CASES = [("celery", "green"), ("celery", "process"), ("native", "auto"), ("native", "process")]
+CASES = [("celery", "green"), ("celery", "process"), ("native", "green"), ("native", "process")]
 
 
 @pytest.mark.parametrize(("kind", "isolation"), quick_only(CASES, CASES[0]))

@@ -11,18 +11,18 @@ from tests.support.celery_compat.celery_versions import install
 from tests.support.programs import load_program
 from tests.support.worker import Worker
 
-CLIENTS = ["urllib", "requests", "httpx", "async_httpx", "httpx2", "aiohttp", "aiohttp_auth", "aiohttp_headers"]
+CLIENTS = ["urllib", "requests", "httpx", "async_httpx", "httpx2", "aiohttp"]
 SDKS = ["openai", "anthropic", "stripe", "slack_sdk"]
-# The status and headers of an answer, and then its refusal, retry_after and is_error
+# The status and headers of an answer, and then its refusal and is_error
 ANSWERS = [
-    (200, {"X-RateLimit-Remaining": "0"}, ("", None, False)),
-    (403, {"X-RateLimit-Remaining": "7"}, ("", None, False)),
-    (403, {"x-ratelimit-remaining": "0"}, ("HTTP 403", None, False)),
-    (403, {"retry-after": "3"}, ("HTTP 403", 3, False)),
-    (429, {"Retry-After": "2"}, ("HTTP 429", 2, False)),
-    (500, {}, ("", None, True)),
-    (503, {}, ("HTTP 503", None, False)),
-    (529, {}, ("HTTP 529", None, False)),
+    (200, {"X-RateLimit-Remaining": "0"}, ("", False)),
+    (403, {"X-RateLimit-Remaining": "7"}, ("", False)),
+    (403, {"x-ratelimit-remaining": "0"}, ("HTTP 403", False)),
+    (403, {"retry-after": "3"}, ("HTTP 403", False)),
+    (429, {"Retry-After": "2"}, ("HTTP 429", False)),
+    (500, {}, ("", True)),
+    (503, {}, ("HTTP 503", False)),
+    (529, {}, ("HTTP 529", False)),
 ]
 
 
@@ -52,7 +52,6 @@ def callers(open_scene, **environ):
     """Yield the function that runs a task."""
     scene = open_scene("redis", results="redis")
     environ.update(BROKER=scene.url, BACKEND=scene.results_url)
-    # A slow import would move the green task to a child.
     ini = {"task child.*": {"isolation": "process"}, "task green.*": {"isolation": "green"}}
     files = {"callers.py": load_program("observed_calls/callers")}
     with Worker(scene.folder, app="callers", ini=ini, files=files, environ=environ) as worker:
@@ -67,20 +66,14 @@ def run(open_module_scene):
 
 
 def check_client(run, client, url):
-    accounts = set()
     for place in "green", "child":
         for number, (_, _, expected) in enumerate(ANSWERS):
-            (seen,) = run(f"{place}.call", client, f"{url}/{number}", "first")
-            assert (seen["refusal"], seen["retry_after"], seen["is_error"]) == expected, client
-            accounts.add(seen["account"])
-    (account,) = accounts
-    assert 0 < account < 2**64
-    (other,) = run("green.call", client, f"{url}/0", "second")
-    assert other["account"] not in (0, account)
+            (seen,) = run(f"{place}.call", client, f"{url}/{number}")
+            assert (seen["refusal"], seen["is_error"]) == expected, client
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_answers_are_classified_and_accounts_told_apart(run, client, url):
+def test_answers_are_classified(run, client, url):
     check_client(run, client, url)
 
 

@@ -1,4 +1,4 @@
-"""Web and mail servers with the limits that real ones have, for the tests."""
+"""Web and mail servers with the limits that real ones have."""
 
 from __future__ import annotations
 
@@ -12,9 +12,6 @@ from dataclasses import dataclass
 
 from benchmarks.servers import BACKLOG, HOST, RESPONSE_SECONDS, in_thread
 
-SPENT = "spent"  # the token of an account that has used up its quota
-SPENT_STATUS = "429 Too Many Requests\r\nRetry-After: 30"
-
 
 @dataclass
 class Service:
@@ -23,16 +20,12 @@ class Service:
     seconds: float = RESPONSE_SECONDS
     is_mail: bool = False
     capacity: float = math.inf  # it refuses more calls at once
-    quota: float = math.inf  # calls in each ``quota_period``
-    quota_period: float = 60.0
     flaky_share: float = 0.0  # of the calls get 503, whatever the load
     outage: tuple[float, float] = (0.0, 0.0)  # from when until when
-    content_type: str = "text/plain"
 
     def __post_init__(self) -> None:
         self.serving = self.peak = self.refused = self.calls = 0
         self._began_at = 0.0
-        self._period = self._spent = 0
         self._dice = random.Random(1)
 
     @contextmanager
@@ -47,34 +40,21 @@ class Service:
             if self.is_mail:
                 await self._receive_mail(reader, writer)
                 return
-            while head := await reader.readuntil(b"\r\n\r\n"):
-                status = SPENT_STATUS if f"Bearer {SPENT}".encode() in head else await self._respond()
-                writer.write(
-                    f"HTTP/1.1 {status}\r\nContent-Type: {self.content_type}\r\nContent-Length: 0\r\n\r\n".encode()
-                )
+            while await reader.readuntil(b"\r\n\r\n"):
+                status = await self._respond()
+                writer.write(f"HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n".encode())
 
     async def _respond(self) -> str:
         self.calls += 1
         self._began_at = self._began_at or time.monotonic()
         age = time.monotonic() - self._began_at
-        if refusal := self._refusal(age):
+        is_down = self.outage[0] <= age < self.outage[1]
+        if is_down or self.serving >= self.capacity or self._dice.random() < self.flaky_share:
             self.refused += 1
-            return refusal
+            return "503 Service Unavailable"
         with self._counted():
             await asyncio.sleep(self.seconds)
         return "200 OK"
-
-    def _refusal(self, age: float) -> str:
-        is_down = self.outage[0] <= age < self.outage[1]
-        if is_down or self.serving >= self.capacity or self._dice.random() < self.flaky_share:
-            return "503 Service Unavailable"
-        if age // self.quota_period > self._period:
-            self._period = int(age // self.quota_period)
-            self._spent = 0
-        self._spent += 1
-        if self._spent <= self.quota:
-            return ""
-        return "429 Too Many Requests"
 
     async def _receive_mail(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.calls += 1

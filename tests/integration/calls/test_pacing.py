@@ -1,4 +1,4 @@
-"""A Django project written for prefork drains a backlog on green threads, with ``concurrency = auto``."""
+"""A Django project written for prefork drains a backlog on green threads, with a high concurrency."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def worker(scene: Scene, server: Postgres) -> Iterator[Worker]:
     environ["PYTHONPATH"] += f":{scene.folder}"
     # The tasks count each other in globals, so they have to run in one process.
     ini = {
-        "worker": {"include": "paced_tasks", "concurrency": "auto", "database_connections": 4},
+        "worker": {"include": "paced_tasks", "concurrency": 1_000, "database_connections": 4},
         "task": {"isolation": "green"},
     }
     files = {"paced_tasks.py": load_program("pacing/tasks")}
@@ -42,16 +42,8 @@ def backlog(scene: Scene, task: str, count: int) -> list[Any]:
     return [scene.outcome(each) for each in scene.send(task, count=count)]
 
 
-def test_low_capacity_service_is_not_flooded(scene: Scene, worker: Worker) -> None:
-    """If all tasks started at once, nearly all would fail."""
-    assert backlog(scene, "call_partner", 300).count(None) > 250
-    worker.wait_for_line(r"Concurrency of task tests.call_partner is limited to \d+ at once: runs failed")
-    assert "(concurrency = auto)" in worker.output
-
-
 @pytest.mark.full
 def test_tasks_that_wait_for_each_other_all_start(scene: Scene, worker: Worker) -> None:
-    """That takes one doubling, and so 30 s."""
     results = [scene.call("meet") for _ in range(2 * cpu_count())]
     assert sorted(each.get(timeout=60) for each in results) == list(range(len(results)))
 
@@ -66,15 +58,6 @@ def test_tasks_do_not_pile_up_at_the_projects_own_pool(scene: Scene, worker: Wor
     """Unpaced, nearly all would wait for it, with their time limits running."""
     ids = scene.fill("hold_own_connection", library, count=300)
     assert median(scene.outcome(each) for each in ids) < 75
-
-
-@pytest.mark.full
-def test_cpu_bound_subprocesses_run_about_one_per_core_and_waiting_ones_do_not(scene: Scene, worker: Worker) -> None:
-    cores = cpu_count()
-    ids = scene.fill("run_program", "(for ((i = 0; i < 60000; i++)); do :; done); true", count=20 * cores)
-    assert median(scene.outcome(each) for each in ids) <= 3 * cores
-    ids = scene.fill("wait_for_program", count=20 * cores)
-    assert max(scene.outcome(each) for each in ids) > 6 * cores
 
 
 def test_few_tasks_use_database_concurrently(scene: Scene, worker: Worker) -> None:
