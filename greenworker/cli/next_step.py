@@ -92,6 +92,7 @@ def _cure(section: str, values: Mapping[str, object], seen: str) -> Proposal:
     if "isolation" in values:
         vouching = f"With this line, you vouch {consent.SEPARATE}. {consent.CHECK_SEPARATE}"
     else:
+        seen += ". This limit is a cautious estimate, so write the service's own if you know it"
         vouching = f"With these lines, you vouch {consent.WAITS_FOR_HOST}"
     return Proposal(section, values, seen, vouching)
 
@@ -139,26 +140,36 @@ def _for_worker(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Pro
     has_more_processes = is_busy and processes == 1 and wanted > 1 and not _has_full_cores(found)
     if has_more_processes:
         processes = wanted
-    yield _concurrency(setup, present, fills_cores=per_core * processes, has_been_full=has_been_full)
+    yield _concurrency(workers, processes, per_core)
     if has_more_processes:
-        yield _processes(setup, processes, per_core)
+        has_store = all(node.has_limit_store for node in found.vitals.values())
+        yield _processes(setup, processes, per_core, has_store=has_store)
 
 
 def _reason_to_stay(found: Deployment, tasks: Sequence[TaskSummary]) -> str:
     """Return why these workers should not run more of these green tasks at once, or ""."""
-    workers = setups(found)
-    if not workers[0].may_grow:
+    if not setups(found)[0].may_grow:
         return "the worker's pool, -c 1 or max_tasks_per_child = 1 asks for that"
+    if limited := next((task for task in tasks if task.facts.limiting_section), None):
+        return (
+            f"{limited.name} keeps its slots while its calls wait for {limited.facts.limiting_section}, and more slots "
+            f"would lengthen those waits. Set max_running in [{section_for('limit', limited.name)}] too, so that it "
+            "waits before it starts"
+        )
     waiting = [task for task in tasks if task.per_core]
     if not waiting:
         return NO_CANDIDATE
     if any(task.facts.in_children for task in waiting):  # it turns green now, which gains nothing without slots
         return ""
-    names = {task.name for task in waiting}
+    return _reason_from_traffic(found, {task.name for task in waiting})
+
+
+def _reason_from_traffic(found: Deployment, names: set[str]) -> str:
+    """Like ``_reason_to_stay``, for task names that are green already."""
     reports = [each for node in found.vitals.values() for each in (*node.outages.values(), *node.swallowed.values())]
     if any(names.intersection(each.tasks) and not each.is_one_of_many for each in reports):
         return "a service has lately refused calls"
-    if not (any(setup.has_been_full for setup in workers) or _has_busy_loop(found)):
+    if not (any(setup.has_been_full for setup in setups(found)) or _has_busy_loop(found)):
         return "the worker has always had a free slot"
     return ""
 
@@ -168,14 +179,21 @@ def _has_busy_loop(found: Deployment) -> bool:
     return any(node.cpu >= CPU_BOUND for name, node in found.vitals.items() if name in found.facts)
 
 
-def _concurrency(setup: Setup, present: int, fills_cores: int, *, has_been_full: bool) -> Proposal:
-    """Propose a number of tasks at once, with the children that go with it."""
+def _concurrency(workers: Sequence[Setup], processes: int, per_core: int) -> Proposal:
+    """Propose a number of tasks at once for that many ``processes``, with the children that go with it."""
+    setup = workers[0]
     section = _worker_section(setup)
+    present_processes = setup.processes or 1
+    present = setup.baseline * present_processes
+    fills_cores = per_core * processes
+    has_been_full = any(each.has_been_full for each in workers)
     count = consent.proposed_concurrency(present if has_been_full else 0, fills_cores)
     if count <= present:
         return Proposal(section, {}, f"The concurrency stays as it is, because {present:,} at once are enough")
     values: dict[str, object] = {"concurrency": count}
     seen = f"The worker runs up to {present:,} tasks at once, and has the CPU time for about {fills_cores:,} green ones"
+    if processes > present_processes:
+        seen += f" in {processes} processes"
     if count > fills_cores:
         seen += ". A higher number leaves room for slower calls"
     if setup.has_autoscale:
@@ -183,14 +201,19 @@ def _concurrency(setup: Setup, present: int, fills_cores: int, *, has_been_full:
     if setup.children_follow_slots:
         values["children"] = present
         seen += f". Switch on children too, or the other tasks could start {count:,} child processes"
-    vouching = f"You vouch that {consent.services_take(count)}. {consent.CHECK_SERVICES}"
+    worker_count = max(1, len(workers) // present_processes)  # each process reports by itself
+    if worker_count > 1:
+        seen += f". The number applies to each of the {worker_count} workers"
+    vouching = f"You vouch that {consent.services_take(count * worker_count)}. {consent.CHECK_SERVICES}"
     if not setup.is_prefork:
         vouching += ". A race between runs also becomes more likely"
     return Proposal(section, values, seen, vouching)
 
 
-def _processes(setup: Setup, processes: int, per_core: int) -> Proposal:
+def _processes(setup: Setup, processes: int, per_core: int, *, has_store: bool) -> Proposal:
     seen = f"About {per_core:,} of the waiting tasks at once fill a core, and the worker has {setup.cores} cores"
+    if not has_store:
+        seen += ". If you set limits such as max_running, several processes also need [cluster] store_url to share them"
     vouching = (
         f"With this line, you vouch that the machine has the memory for {processes} workers, and {consent.SEPARATE}. "
         f"{consent.CHECK_SEPARATE}"

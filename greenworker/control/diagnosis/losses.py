@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 
 from greenworker.control.diagnosis.model import MAX_NAMES, WARNING, Deployment, Finding, format_sections, section_for
-from greenworker.control.diagnosis.refusals import MIN_FAILURES, tasks_with_host_cure
+from greenworker.control.diagnosis.refusals import LIMIT_THE_TASKS, MIN_FAILURES, tasks_with_host_cure
 
 NOTABLE_SHARE = 0.01  # of a name's runs; fewer bad ones appear only in the doctor's table
 LOCK_ERROR = re.compile(r"Lock(?![a-z])")  # as in LockError and LockTimeout, but not in AccountLocked
@@ -34,6 +34,7 @@ class Losses:
         self.for_customer = sum(tally.for_customer for tally in tallies if tally.ended)
         self.sign = next((tally.sign for tally in tallies if tally.sign), "")
         self.is_green = any(task.tally and not task.in_children for task in tasks)
+        self.waits_for_host = any(task.limiting_section for task in tasks)
 
     @property
     def share(self) -> float:
@@ -63,13 +64,20 @@ def check_losses(found: Deployment) -> Iterator[Finding]:
         if task.bad and task.sign and task.is_green:
             yield _sharing(task)
         elif task.share >= NOTABLE_SHARE and name not in limited:
-            fix = RETRY_AT_LOCK if task.gives_up_at_lock else "fix the cause, and check whether their work was done"
-            yield Finding(WARNING, "losses", task.describe(), fix)
+            yield Finding(WARNING, "losses", task.describe(), _fix_for(task))
         if task.for_customer > NOTABLE_SHARE * task.runs and name not in with_failing_hosts:
             runs = f"{task.for_customer:,} of {task.runs:,} runs of {name}"
             text = f"{runs} got an error that concerns their own account or host"
             fix = "look in the log for revoked keys or broken addresses. If all hosts fail, check the worker's network"
             yield Finding(WARNING, "losses", text, fix)
+
+
+def _fix_for(task: Losses) -> str:
+    if task.gives_up_at_lock:
+        return RETRY_AT_LOCK
+    if task.waits_for_host and any("TimeLimit" in kind for kind in task.errors):
+        return LIMIT_THE_TASKS
+    return "fix the cause, and check whether their work was done"
 
 
 def _sharing(task: Losses) -> Finding:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
+from greenworker.base.host_failures import INTERRUPTED
 from greenworker.control.diagnosis.model import (
     MAX_NAMES,
     MIN_BURSTS,
@@ -28,6 +29,11 @@ MAX_TASKS = 5  # for which a section is printed
 RETRY = "have the task retry a refused call"
 WITHIN = "stay within what the service has accepted"
 OCCASIONAL = "Most calls are accepted, so look for one broken customer first. If the load is to blame, try"
+LIMIT_THE_TASKS = (
+    "set max_running in [limit TASK] too, so that the tasks wait before they start. Now their calls wait for the "
+    "limit in a [host] section, during which their time limits go on running"
+)
+EACH_WORKER = "A limit without running_scope = cluster counts for each worker by itself."
 NEEDS_STORE = "# This also needs [cluster] store_url, with the URL of a Redis or PostgreSQL server."
 
 
@@ -127,12 +133,20 @@ def check_failing_hosts(found: Deployment) -> Iterator[Finding]:
         "if all hosts fail alike, check this machine's network and resolver. Otherwise correct or remove their "
         "addresses; greenworker inspect services has more"
     )
-    if callers - {breaker.name for breaker in found.breakers}:
+    if all(host.failure == INTERRUPTED for host in worst.values()) and _wait_for_limits(found, callers):
+        fix = LIMIT_THE_TASKS
+    elif callers - {breaker.name for breaker in found.breakers}:
         fix += (
             ". To pause only a failing host's tasks, give them a circuit breaker, such as "
             "pause_after = 5 failures in 1m per host of argument url"
         )
     yield Finding(WARNING, "hosts", f"{text}: {', '.join(named)}", fix, "failing_hosts")
+
+
+def _wait_for_limits(found: Deployment, tasks: Set[str]) -> bool:
+    """Return whether the calls of any of these tasks wait for a host's limit."""
+    reports = (facts for node in found.facts.values() for name, facts in node.tasks.items() if name in tasks)
+    return any(facts.limiting_section for facts in reports)
 
 
 def check_refusals(found: Deployment) -> Iterator[Finding]:
@@ -158,7 +172,9 @@ def check_refusals(found: Deployment) -> Iterator[Finding]:
         waits = (node.host_waits.get(hosts.names[0]) for node in found.vitals.values())
         present = next((each.reason for each in waits if each is not None), None)
         if sections and present:
-            fix += f"\n# Only one section applies to a host, so merge this with {present}."
+            fix += f"\n# Put this into the {present} that you have, because only one section applies to a host."
+        if present and len(hosts.reports) > 1:
+            fix += f"\n# {EACH_WORKER}"
         yield Finding(WARNING, "refusals", text, fix, "refused_calls", hosts.names[0], sections=sections)
 
 

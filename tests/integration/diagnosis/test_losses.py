@@ -163,6 +163,15 @@ def test_a_task_that_has_waited_for_a_hosts_limit_is_promised_no_gain(shop):
     assert (task["limiting_section"], task["per_core"]) == (f"[host {host}]", None)
 
 
+def test_a_time_limit_that_ends_the_wait_for_a_hosts_limit_gets_the_cure_and_no_more_slots(shop):
+    with Service(seconds=0.3).running() as host:
+        start(shop, "--thread-safe", "-c", "30", "--soft-time-limit", "2", **{f"host {host}": {"max_running": 1}})
+        run_all(shop, *[("deliver", host)] * 30)
+    report = doctor(shop, "--write", "next.ini")
+    assert "set max_running in [limit TASK] too" in warnings(report)
+    assert "worker" not in written(shop)
+
+
 def test_a_misspelled_section_is_reported(shop):
     worker = start(shop, **{"task shop.delivr": {"isolation": "process"}})
     warning = "[task shop.delivr] matches no task, so it has no effect; did you mean shop.deliver?"

@@ -10,9 +10,11 @@ from greenworker.control.checkup import mask_arguments
 from greenworker.control.diagnosis.facts import Setup
 from greenworker.control.diagnosis.holds import with_new_file
 from greenworker.control.diagnosis.losses import check_losses
-from greenworker.control.diagnosis.model import Finding
+from greenworker.control.diagnosis.model import Deployment, Finding
+from greenworker.control.diagnosis.refusals import check_failing_hosts
 from greenworker.control.diagnosis.tasks import summarize_tasks
 from greenworker.control.diagnosis.vitals import NodeVitals, Refusals
+from greenworker.control.diagnosis.wire import read
 from greenworker.execution.scheduling.symptoms import Symptom
 from greenworker.execution.scheduling.tally import Bursts, RunTally
 from tests.support.diagnosis import summary, with_facts
@@ -167,6 +169,42 @@ def test_a_task_that_turns_green_gets_a_concurrency_even_without_a_backlog():
         "concurrency": "100",
         "children": "8",
     }
+
+
+def test_slots_that_wait_for_a_hosts_limit_get_no_more_beside_them():
+    green = WAITING | {"isolation": "green", "in_children": False}
+    tasks = {"a": green, "b": green | {"limiting_section": "[host crm]"}}
+    costs = {name: {"runs": 20, "seconds": 20} for name in tasks}
+    text, settings = written(with_facts({"setup": SETUP, "tasks": tasks, "costs": costs}))
+    assert settings == {}
+    assert "Set max_running in [limit b] too" in text
+
+
+@pytest.mark.parametrize(("section", "advice"), [(None, "network and resolver"), ("[host crm]", "[limit TASK]")])
+def test_interrupted_calls_that_have_waited_for_a_limit_are_not_blamed_on_the_network(section, advice):
+    facts = {"tasks": {"a": {"limiting_section": section}}}
+    vitals = {
+        "failing_hosts": {"count": 1, "worst": {"crm:443": {"failure": "interrupted", "calls": 9, "tasks": ["a"]}}}
+    }
+    (finding,) = check_failing_hosts(read(Deployment, {"facts": {"node": facts}, "vitals": {"node": vitals}}))
+    assert advice in finding.fix
+
+
+@pytest.mark.parametrize(("processes", "calls"), [(None, 200), (2, 100)])
+def test_the_owner_vouches_for_the_calls_of_all_workers(processes, calls):
+    costs = {"a": {"runs": 20, "seconds": 20}}
+    node = {"setup": SETUP | {"processes": processes}, "tasks": {"a": WAITING}, "costs": costs}
+    text, settings = written(with_facts(node, node))
+    assert settings["worker"]["concurrency"] == "100"
+    assert f"your services take {calls} calls at once" in text
+
+
+@pytest.mark.parametrize("has_store", [False, True])
+def test_several_processes_are_said_to_need_a_store_for_limits(has_store):
+    found = with_waiting_task({"typical_run": [0.2, 0.8]})
+    text, settings = written(replace(found, vitals={"node": NodeVitals(has_limit_store=has_store)}))
+    assert "processes" in settings["worker"]
+    assert ("store_url" in text) != has_store
 
 
 def test_the_operators_children_stay_and_their_recycling_is_part_of_what_is_vouched_for():
