@@ -94,7 +94,8 @@ def test_result_backend_that_takes_only_uuids_is_healthy(tmp_path: Path, redis_u
 def test_doctor_reports_problems_inside_worker(open_scene: OpenScene) -> None:
     shop = Shop(open_scene("rabbitmq"), "native")
     shop.start(task={"time_limit": "1h"})
-    shop.wait_for(shop.send("spin", 2.5), "SUCCESS")  # a single shorter block is no finding
+    for _ in range(3):  # the first could be a warm-up
+        shop.wait_for(shop.send("spin", 2.5), "SUCCESS")
     shop.wait_for(shop.send("fail", "QueuePool limit of size 5 overflow 10 reached"), "FAILURE")
     for task_id in [shop.send("retry", 300) for _ in range(50)]:
         shop.wait_for(task_id, "RETRY")

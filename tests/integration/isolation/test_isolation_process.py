@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from greenworker.execution.run_times import MIN_RUNS
 from tests.support.execution.isolation import NO_GREEN_TASK, is_running, isolation_of, pids, shop
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
@@ -56,7 +57,7 @@ def test_doctor_distinguishes_cpu_bound_from_waiting_tasks(open_scene: OpenScene
     """This is how a project that migrates from prefork learns which tasks can go green."""
     scene = open_scene("sqlite", results=True)
     with shop(scene, "app", "-P", "threads", "--isolation", "process", "-c", "1"):
-        for _ in range(3):  # a first run could be importing
+        for _ in range(1 + MIN_RUNS):  # the first run of a child could be importing
             scene.run("compute", 0.2)
         scene.run("block_in_c", 1.0)
         done = run(scene.folder, "doctor", "-b", scene.url, "--json", "--timeout", "3")

@@ -11,6 +11,7 @@ from uuid import uuid4
 import pytest
 
 from greenworker.errors import EXIT_CONFIG
+from tests.support.execution.advice import sections_of, switched_on
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import BROKERS, OpenScene, Scene
@@ -287,8 +288,9 @@ def test_the_doctors_section_stops_the_refusals(open_scene: OpenScene, tag: str)
                 outcomes(scene, scene.send("green", "embed", f"{server.url}/{tag}/slow/0.6", 16, count=2))
                 outcomes(scene, scene.send("green", "embed", f"{server.url}/{tag}/slow/0.6", 2))
             report = run(scene.folder, "doctor", "-C", "client.ini", "--write", "next.ini")
-        text = (scene.folder / "next.ini").read_text()
-        assert f"[host {server.host}]" in text and "[limit" not in text, report.stdout
+        file = scene.folder / "next.ini"
+        file.write_text(switched_on(file.read_text()))
+        assert list(sections_of(file.read_text())) == [f"host {server.host}"], report.stdout
         with worker(scene, "-P", "gevent", "-c", "2", "-C", "next.ini"):
             ids = scene.send("green", "embed", f"{server.url}/{tag}/slow/0.1", 16, count=4)
             assert outcomes(scene, ids) == [None] * 4
