@@ -13,6 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Self, Unpack, cast
 
@@ -31,6 +32,7 @@ from greenworker.app.send.routes import DESTINATION_KEYS, Router, queue_spec, ro
 from greenworker.app.send.stale_locks import StaleLocks
 from greenworker.app.send.threads import call_in_thread, new_threads
 from greenworker.app.send.unique import add_lock, may_lock, publish_locked, with_own_lock
+from greenworker.app.send.unjoined import UnjoinedPublisher, hold_until_commit
 from greenworker.app.services import (
     EagerResults,
     Resources,
@@ -48,6 +50,7 @@ from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.broker.results.groups import GroupStore
 from greenworker.broker.results.store import ResultReader, ResultStore
 from greenworker.broker.results.watcher import ResultWatcher
+from greenworker.broker.transactions import CALLER, check_not_unique
 from greenworker.errors import BrokerError, Retry
 from greenworker.protocol.claims import CLAIM_HEADER
 from greenworker.protocol.debounce import CALLED_BY
@@ -58,7 +61,7 @@ from greenworker.settings.ini import CONFIG_VARIABLE, base_of, config_path, conf
 from greenworker.settings.load import load_settings
 from greenworker.settings.model import SERIALIZERS, Settings
 from greenworker.settings.state import has_shared_broker
-from greenworker.settings.urls import is_rpc
+from greenworker.settings.urls import is_postgresql, is_rpc
 
 logger = logging.getLogger(__name__)
 
@@ -209,6 +212,7 @@ class Client(ABC):
         own, self._resources = self._resources, Resources(lambda: settings)
         self._resources.run_coroutine = run_coroutine
         self._resources.eager_results = eager_results
+        self._resources.is_for_tests = True
         try:
             yield
         finally:
@@ -218,7 +222,13 @@ class Client(ABC):
     @property
     def publisher(self) -> Publisher:
         """The publisher for the App's messages. Raises BrokerError or StateFolderError if it cannot be opened."""
-        return self._resources.access(self._resources.publisher.get)
+        publisher = self._resources.access(self._resources.publisher.get)
+        if CALLER.get() is None:
+            return publisher
+        url = self.settings.broker.url[0]
+        if is_postgresql(url):
+            return publisher
+        return UnjoinedPublisher(publisher, url, holds=self._resources.is_for_tests)
 
     @property
     def outage_timeout(self) -> float | None:
@@ -417,11 +427,18 @@ class Client(ABC):
 
     def _send_eagerly(
         self, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: SendOptions
-    ) -> EagerResult:
+    ) -> AsyncResult:
         """Run the task in this process. Encode and decode its message first, so arguments arrive as in a worker."""
         task = self.tasks[name]
-        message = decode_task(self.prepare(name, args, kwargs, options).envelope, SERIALIZERS)
-        return self._run_eagerly(task, message, throw=self.settings.task.eager_propagates)
+        envelope = self.prepare(name, args, kwargs, options).envelope
+        message = decode_task(envelope, SERIALIZERS)
+        run = partial(self._run_eagerly, task, message, throw=self.settings.task.eager_propagates)
+        caller = CALLER.get()
+        if caller is None:
+            return run()
+        check_not_unique(envelope.headers)
+        hold_until_commit(caller.connection, run)
+        return self.AsyncResult(message.id)
 
     def apply(
         self,

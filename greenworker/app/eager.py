@@ -123,17 +123,17 @@ def _run_once(task: Task, context: TaskContext, message: TaskMessage) -> tuple[s
     task_prerun.send(task, **_signal_arguments(message), task=task)
     state, value = PENDING, None  # reported by task_postrun if a hook or Ctrl-C aborts the run
     try:
-        _call_hooks(hooks.before(task, message))
         started = time.monotonic()
-        state, value = _run_body(task, context)
+        state, value = _run_body(task, context, message)
         _finish(task, context, message, state, value, runtime=time.monotonic() - started)
     finally:
         task_postrun.send(task, **_signal_arguments(message), task=task, retval=value, state=state)
     return state, value
 
 
-def _run_body(task: Task, context: TaskContext) -> tuple[str, Any]:
+def _run_body(task: Task, context: TaskContext, message: TaskMessage) -> tuple[str, Any]:
     try:
+        _call_hooks(hooks.before(task, message))
         value = _call_body(task, context)
     except Exception as raised:
         exc = deciding_exception(task, context, raised)

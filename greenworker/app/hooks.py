@@ -45,7 +45,7 @@ class TaskHooks:
         cls.hooks = frozenset(name for name in HOOKS if getattr(cls, name) is not getattr(TaskHooks, name))
 
     def before_start(self, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Called before the body runs and before its time limits start."""
+        """Called before the body runs and before its time limits start. If it raises, the body does not run."""
 
     def on_success(self, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Called when the body has returned ``retval``."""

@@ -61,6 +61,11 @@ class MaskedCall:
         kwargs = bounded_repr(message.kwargs) if message.kwargsrepr is None else message.kwargsrepr
         return bounded_text(self._mask(args), max_chars), bounded_text(self._mask(kwargs), max_chars)
 
+    @property
+    def is_hidden_by_sender(self) -> bool:
+        """Whether the sender has hidden arguments with ``argsrepr`` or ``kwargsrepr``."""
+        return any(is_redacted(given, value) for _, value, given in self._parts())
+
     def replacements(self) -> dict[str, str]:
         """Return the texts to show in place of the whole ``args`` and ``kwargs``, for those that have a secret."""
         texts = {}

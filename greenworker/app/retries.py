@@ -7,8 +7,9 @@ acks the current message, so the task cannot be lost in between.
 from __future__ import annotations
 
 import inspect
+import logging
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import Any, NoReturn, Protocol
@@ -20,6 +21,8 @@ from greenworker.errors import ConversionError, Ignore, MaxRetriesExceededError,
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.redaction import is_redacted
 from greenworker.protocol.redelivery import RETURNED
+
+logger = logging.getLogger(__name__)
 
 MAX_EXPONENT = 64  # 2 ** 64 seconds exceeds any maximum; a larger exponent could overflow a float
 
@@ -90,10 +93,38 @@ def without_overridden(retry_kwargs: Mapping[str, Any], policy: Mapping[str, Any
 
 
 def should_autoretry(task: RetriedTask, exc: BaseException) -> bool:
-    """Return True if ``autoretry_for`` covers ``exc``. It never covers Retry, Ignore, Reject or ConversionError."""
+    """Return True if ``autoretry_for`` covers ``exc``, or all the exceptions of a group.
+
+    It never covers Retry, Ignore, Reject or ConversionError.
+    """
     if isinstance(exc, (Retry, Ignore, Reject, ConversionError, *task.dont_autoretry_for)):
         return False
-    return isinstance(exc, task.autoretry_for)
+    if isinstance(exc, task.autoretry_for):
+        return True
+    return isinstance(exc, BaseExceptionGroup) and all(should_autoretry(task, each) for each in exc.exceptions)
+
+
+def _request_in_group(group: BaseExceptionGroup[BaseException]) -> BaseException:
+    """Return the Retry, Reject or Ignore that decides for a group, as ``asyncio.TaskGroup`` raises it, or the group."""
+    members = list(_members(group))
+    errors = [each for each in members if not isinstance(each, Retry | Reject | Ignore)]
+    retry = next((each for each in members if isinstance(each, Retry)), None)
+    if retry is not None:  # the next attempt repeats all the work, including that which has failed
+        for error in errors:
+            logger.warning("A task has asked for a retry, and has raised this error too", exc_info=error)
+        return retry
+    if errors:  # Ignore or Reject would hide them
+        return group
+    return next((each for each in members if isinstance(each, Reject)), members[0])
+
+
+def _members(exc: BaseException) -> Iterator[BaseException]:
+    """Yield the exceptions of a group and of the groups in it."""
+    if isinstance(exc, BaseExceptionGroup):
+        for each in exc.exceptions:
+            yield from _members(each)
+    else:
+        yield exc
 
 
 def autoretry(task: RetriedTask, context: TaskContext, exc: BaseException) -> NoReturn:
@@ -119,8 +150,10 @@ def deciding_exception(task: RetriedTask, run: HasContext, exc: BaseException) -
     """Return the exception that determines the outcome of a run whose body raised ``exc``.
 
     This is a Retry if ``autoretry_for`` applies, the Retry's cause if no retries are left, and otherwise ``exc``
-    itself.
+    itself, or the Retry, Reject or Ignore inside it.
     """
+    if isinstance(exc, BaseExceptionGroup):
+        exc = _request_in_group(exc)
     if should_autoretry(task, exc):
         try:
             autoretry(task, run.task_context(), exc)

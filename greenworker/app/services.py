@@ -125,6 +125,7 @@ class Resources:
         self.send_threads = Lazy(new_threads)
         self.run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] = run_on_new_loop
         self.eager_results: EagerResults | None = None
+        self.is_for_tests = False
         self.send_event: Callable[[str, Mapping[str, Any]], None] = _discard_event
         self.access: ThreadAccess = operator.call
         self.worker_thread: int | None = None  # the thread or greenlet of the worker's own loop, if this is a worker

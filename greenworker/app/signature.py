@@ -133,7 +133,7 @@ class Signature(dict[str, Any], Generic[Returned_co]):  # noqa: UP046 - see app/
         if self.subtask_type is not None:
             node = workflow.normalize(self, args, kwargs, options)
             if app.settings.task.always_eager:
-                return cast("AsyncResult[Returned_co]", app.apply_workflow(node, throw=None, encoded=True))
+                return cast("AsyncResult[Returned_co]", workflows.send_eagerly(app, node))
             return cast("AsyncResult[Returned_co]", workflows.send(app, node))
         merged_args, merged_kwargs, merged_options = self.merged(args, kwargs, options)
         task = app.tasks.find(self.task)

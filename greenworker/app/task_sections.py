@@ -67,6 +67,12 @@ def keep_failed_for(app: App, task: Task) -> float:
     return app.settings.task.keep_failed if own is None else float(own)
 
 
+def is_keep_failed_set(app: App, task: Task) -> bool:
+    """Return whether the operator has said for how long a failure of ``task`` is kept."""
+    own = getattr(_task_section(app, task.name)[1], "keep_failed", None)
+    return own is not None or app.settings.origin("task", "keep_failed").is_set_by_operator
+
+
 def history_for(app: App, name: str) -> float:
     """Return the seconds for which a run of the task ``name`` is kept in the history, or 0."""
     own = getattr(_task_section(app, name)[1], "history", None)
@@ -100,6 +106,10 @@ def _apply_section(app: App, task: Task) -> None:
         raise SettingsError([f"{where}: {problem}; set both limits in this section"])
     for key, value in limits.items():
         setattr(task, key, value)
+    if section is not None and section.acks_late is not None:
+        task.acks_late = section.acks_late
+        if (celery_task := getattr(task, "celery", None)) is not None:  # Celery's Request reads it there
+            celery_task.acks_late = section.acks_late
     for key in EXCEPTION_LISTS:
         if key in policy:
             policy[key] = exception_classes_named(setting_name(app.settings, name, key, task.name), policy[key])

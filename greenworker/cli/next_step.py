@@ -74,9 +74,10 @@ def propose(found: Deployment, tasks: Sequence[TaskSummary], findings: Sequence[
         return []
     cures = [_cure(section, values, each.text) for each in findings for section, values in each.sections.items()]
     chosen: list[Proposal] = []
-    for each in *cures, *_for_tasks(found, tasks):
-        if not any(patterns.matches(each.section, earlier.section) for earlier in chosen):
+    for each in cures:
+        if not _is_covered(each, chosen):
             chosen.append(each)
+    chosen += [each for each in _for_tasks(found, tasks) if not _is_covered(each, chosen)]
     turned_green = {each.section for each in chosen if each.values.get("isolation") == GREEN}
     green = [task for task in tasks if not task.facts.in_children or section_for("task", task.name) in turned_green]
     for_workers: list[Proposal] = []
@@ -85,6 +86,10 @@ def propose(found: Deployment, tasks: Sequence[TaskSummary], findings: Sequence[
         own = replace(found, facts=nodes)
         for_workers += _for_worker(own, [task for task in green if _setups_running(own, task.name)])
     return [*for_workers, *sorted(chosen, key=lambda each: each.section)]
+
+
+def _is_covered(proposal: Proposal, chosen: Sequence[Proposal]) -> bool:
+    return any(patterns.matches(proposal.section, earlier.section) for earlier in chosen)
 
 
 def _cure(section: str, values: Mapping[str, object], seen: str) -> Proposal:
@@ -232,6 +237,8 @@ def _for_tasks(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Prop
         workers = _setups_running(found, task.name)
         if task.facts.in_children and task.per_core and all(setup.may_grow for setup in workers):
             yield _to_green(task, workers)
+            if not task.facts.acks_late:
+                yield _to_late_acks(task)
 
 
 def _to_green(task: TaskSummary, workers: Sequence[Setup]) -> Proposal:
@@ -244,6 +251,12 @@ def _to_green(task: TaskSummary, workers: Sequence[Setup]) -> Proposal:
             ". It must not leak memory either, because only children are replaced after some tasks or at some size"
         )
     return Proposal(section_for("task", task.name), {"isolation": GREEN}, seen, f"{vouching}. {consent.CHECK_OVERLAP}")
+
+
+def _to_late_acks(task: TaskSummary) -> Proposal:
+    seen = "It is acked when it starts, so one crash or kill loses all the runs in progress, which are then many"
+    vouching = f"With this line, you vouch {consent.REPEATABLE}"
+    return Proposal(section_for("task", task.name), {"acks_late": "yes"}, seen, vouching)
 
 
 def changes(proposals: Sequence[Proposal], found: Deployment) -> list[Proposal]:
@@ -263,14 +276,19 @@ def as_ini(proposals: Sequence[Proposal], found: Deployment) -> str:
     """
     lines = [HEADER]
     remarks = [each for each in proposals if not each.values]
-    for each in *remarks, *changes(proposals, found):
+    changing = changes(proposals, found)
+    completed: set[str] = set()
+    for each in *remarks, *changing:
         header = f"[{one_line(each.section)}]"
         if header not in lines:
             lines += ["", header]
         lines += [f"# {line}" for line in textwrap.wrap(one_line(each.comment), 110, break_on_hyphens=False)]
         lines += [f"#{key} = {value}".rstrip() for key, value in each.values.items()]
         present, _ = _present_values(each, found)
-        if kept := [f"{key} = {value}" for key, value in present.items() if key not in each.values]:
+        proposed = {key for other in changing if other.section == each.section for key in other.values}
+        kept = [f"{key} = {value}" for key, value in present.items() if key not in proposed]
+        if kept and each.section not in completed:  # a key may stand in a section only once
+            completed.add(each.section)
             lines += ["# From the section that has applied so far:", *kept]
     return "\n".join(lines) + "\n"
 

@@ -44,7 +44,12 @@ def _expects_green_tasks(argv: Sequence[str], environ: Mapping[str, str]) -> boo
     app = find_value("worker", "app", argv, environ)
     if app is None or find_spec("celery") is None:
         return True
-    source = _read_source(app.partition(":")[0], _directory(argv, environ))
+    return defines_own_app(app, _directory(argv, environ))
+
+
+def defines_own_app(app: str, directory: str) -> bool:
+    """Return whether the source of the module that ``-A`` names looks like greenworker's, and not like Celery's."""
+    source = _read_source(app.partition(":")[0], directory)
     return b"greenworker" in source and b"Celery(" not in source
 
 

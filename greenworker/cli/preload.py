@@ -17,9 +17,10 @@ from greenworker.green.backends import get_backend
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.forking import close_idle_connections
 from greenworker.integrations.registry import registry
-from greenworker.service.ipc import IMPORT_TEMPLATE_VARIABLE, WORKER_TEMPLATE_VARIABLE
+from greenworker.service.ipc import IMPORT_TEMPLATE_VARIABLE, TEMPLATE_EXIT_TIMEOUT, WORKER_TEMPLATE_VARIABLE
 from greenworker.service.template_link import ParentDuties
 from greenworker.settings import Settings
+from greenworker.settings.shutdown import unattended_timeout
 from greenworker.settings.urls import broker_of
 from greenworker.worker.controller import freeze_and_trim_memory
 from greenworker.worker.process.fork_hazards import ForkHazards
@@ -70,7 +71,10 @@ class Preload:
             self._has_declined = True
             request.decline()
             return None
-        template = Template(request, self._backend, get_duties())
+        exit_timeout: float = TEMPLATE_EXIT_TIMEOUT
+        if hasattr(app, "celery"):  # whose worker waits for the project's receivers and threads
+            exit_timeout += unattended_timeout(self._settings)
+        template = Template(request, self._backend, get_duties(), exit_timeout)
         StartContext.survey_for_template()
         freeze_and_trim_memory()
         return template.run([*self._own_descriptors, *(each.descriptor for each in self._requests.values())])

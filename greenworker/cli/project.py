@@ -12,7 +12,7 @@ import logging
 import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from greenworker.app.app import App
 from greenworker.app.loader import is_django_settings, load_app
@@ -28,6 +28,9 @@ from greenworker.settings.ini import CONFIG_VARIABLE
 from greenworker.settings.model import Settings, SettingsWarning
 from greenworker.settings.overridden import dropped_queues
 from greenworker.settings.worker import WorkerSettings
+
+if TYPE_CHECKING:
+    from greenworker.execution.isolation.modes import Declared
 
 logger = logging.getLogger(__name__)
 
@@ -154,6 +157,16 @@ def needs_celery_variables(app: App, command: str) -> bool:
     if variables:
         logger.info("Importing the project again, with the flags that these variables set: %s", ", ".join(variables))
     return bool(variables)
+
+
+def declared_before_signals(app: App, settings: Settings) -> Declared | None:
+    """Return where a Celery project's tasks are declared to run. A native App sends no signals that early."""
+    celery = _celery(app)
+    if celery is None:
+        return None
+    from greenworker.celery_compat.declared import declared_by  # imports Celery
+
+    return declared_by(celery, settings)
 
 
 def log_own_info(app: App) -> None:

@@ -17,6 +17,7 @@ import greenworker
 from greenworker.app.app import App
 from greenworker.app.remote.purge import Purge
 from greenworker.app.task_sections import has_history
+from greenworker.base import patterns
 from greenworker.base.units import format_duration
 from greenworker.broker.delivery import QueueSpec
 from greenworker.celery_compat.import_hook import replace_build_tracer
@@ -35,9 +36,11 @@ from greenworker.cli.process import (
     set_up_logging,
     switch_log_file,
 )
+from greenworker.cli.program_name import load_as_celery
 from greenworker.cli.project import (
     app_config_file,
     app_name,
+    declared_before_signals,
     default_queue_warnings,
     import_included,
     load_project,
@@ -50,7 +53,7 @@ from greenworker.cli.project import (
 from greenworker.cli.version_check import check_private_names
 from greenworker.consumer.control import NameTakenError
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, AppError, GreenworkerError, SettingsError, StateFolderError
-from greenworker.execution.isolation.modes import Modes
+from greenworker.execution.isolation.modes import Declared, Modes
 from greenworker.green.backends import get_backend, is_patched
 from greenworker.green.other_patches import refuse_other_patches
 from greenworker.green.patching import PatchFinding, blocking_drivers, check, prepared_pool
@@ -75,6 +78,7 @@ from greenworker.worker.controller import WorkController
 from greenworker.worker.failure_keeper import describe_keeping
 from greenworker.worker.hub import reason_for_no_hub
 from greenworker.worker.process.assembly import build_worker, check_database_sharing, start_reporting
+from greenworker.worker.process.last_threads import join_last_threads
 from greenworker.worker.process.node_name import NodeName
 from greenworker.worker.steps import check_steps
 
@@ -274,21 +278,37 @@ def _begin_worker(
         project = project._replace(warnings=project.warnings or socketio_warnings())
         if fork := preload.serve_import(app):
             raise Forked(project._replace(is_fork=True), fork.environ)
+
+    def start_again_with(pool: str | None) -> None:
+        if pool is not None:
+            requests = {} if preload is None else preload.exec_environ()
+            raise WrongPoolError({**node_name.exec_environ(), **requests, POOL_VARIABLE: pool})
+
+    # Choose the pool before Celery's startup signals, or their receivers would run twice.
+    declared = declared_before_signals(app, node_name.settings)
+    if declared is not None:
+        may_unpatch = not (had_wrong_pool or _awaits_tasks(declared))
+        start_again_with(_better_pool(declared, may_unpatch=may_unpatch))
     project = project._replace(begun=app.begin_worker(node_name.settings))
     stop_sparing_handled()
     log_own_info(app)
     check_auto_concurrency(app.settings, app)
-    modes = Modes(app)
-    if pool := _better_pool(app.settings, modes, had_wrong_pool=had_wrong_pool):
-        requests = {} if preload is None else preload.exec_environ()
-        raise WrongPoolError({**node_name.exec_environ(), **requests, POOL_VARIABLE: pool})
+    # A receiver may have added a green task, for which there is no other way.
+    start_again_with(_better_pool(Declared.by(app), may_unpatch=declared is None and not had_wrong_pool))
     if preload is not None and (fork := preload.serve_worker(app)):
         raise Forked(project._replace(is_fork=True, link=fork.link), fork.environ)
     return project
 
 
-def _better_pool(settings: Settings, modes: Modes, *, had_wrong_pool: bool) -> str | None:
+def _awaits_tasks(declared: Declared) -> bool:
+    """Return whether a ``[task PATTERN]`` matches no task yet. A receiver of a startup signal may import one."""
+    return not all(patterns.matching(declared.isolations, pattern) for pattern in declared.settings.tasks)
+
+
+def _better_pool(declared: Declared, *, may_unpatch: bool) -> str | None:
     """Return the pool with which to start again, if any. See ``pool_choice``."""
+    settings = declared.settings
+    modes = Modes(declared)
     if not settings.origin("worker", "pool").is_default:
         if settings.worker.pool == prepared_pool():
             return None
@@ -301,7 +321,7 @@ def _better_pool(settings: Settings, modes: Modes, *, had_wrong_pool: bool) -> s
         reason = "some tasks run green" if modes.has_green_tasks else "the project monkey-patches"
         logger.info("Importing the project again, with green threads, because %s", reason)
         return GREEN_POOL
-    if modes.has_green_tasks or had_wrong_pool or is_patched_by_project():
+    if modes.has_green_tasks or not may_unpatch or is_patched_by_project():
         return None
     logger.info("Importing the project again, without monkey-patching, because no task runs green")
     return NATIVE_POOL
@@ -363,7 +383,9 @@ def _run(
     report_loaded(invocation, settings.log.file)
     exit_code = controller.run()
     finish()
-    if controller.restart_wanted and not handover.replaced:
+    if controller.restart_wanted and controller.shutdown.is_patient:
+        join_last_threads()
+    if controller.restart_wanted and not handover.replaced:  # a SIGTERM may have cancelled it meanwhile
         invocation.reexec(node_name.exec_environ())
     return exit_code
 
@@ -403,7 +425,7 @@ def _load(settings: Settings, extra: ExtraArguments) -> App:
         registry.reuse_connections(settings.worker.pool)
     replace_build_tracer()
     refuse_other_patches(prepared_pool())
-    app = load_project(app_name(settings), extra)
+    app = load_as_celery(settings, lambda: load_project(app_name(settings), extra))
     import_included(settings)
     return app
 

@@ -21,13 +21,14 @@ from greenworker.base.threads import LoopThread
 from greenworker.bootsteps import Step
 from greenworker.broker.drivers import connection_driver_class
 from greenworker.broker.listening import ListeningConnection
+from greenworker.settings.shutdown import UNATTENDED_TIMEOUT
 
 logger = logging.getLogger(__name__)
 
 # All in seconds
 POLL_TIMEOUT = 0.25  # per wait for messages; a stop request is noticed between waits
 START_TIMEOUT = 300.0  # for the steps to start; they may do more than declare queues
-STOP_TIMEOUT = 5.0  # for a message handler to return, and for the steps to stop
+STOP_TIMEOUT = 5.0  # for the steps to stop, and until a message handler that is still running is logged
 RESTART_DELAYS = 1.0, 30.0
 
 
@@ -64,12 +65,13 @@ class CustomConsumers:
             self._thread.start()
 
     def end(self) -> None:
-        """Stop delivering messages before the steps stop, waiting briefly for a running handler.
+        """Stop delivering messages before the steps stop, waiting for a running handler, as Celery does.
 
         Safe to call before ``begin``.
         """
         if not self._thread.stop(STOP_TIMEOUT):
-            logger.warning("A message handler of a boot step is still running after %g s", STOP_TIMEOUT)
+            logger.warning("A message handler of a boot step is still running after %g s; waiting", STOP_TIMEOUT)
+            self._thread.stop(UNATTENDED_TIMEOUT)  # it may have acked its message already
         self._abort_after(STOP_TIMEOUT)
 
     def close(self) -> None:

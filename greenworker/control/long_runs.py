@@ -12,7 +12,7 @@ from greenworker.control.diagnosis.stuck import describe_long_run
 from greenworker.control.diagnosis.vitals import LongRun
 from greenworker.control.node import Node
 from greenworker.execution.request import Stage
-from greenworker.settings.shutdown import unattended_timeouts
+from greenworker.settings.shutdown import unattended_timeout
 
 logger = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ class LongRuns:
     def check(self, finished: Mapping[str, float]) -> list[LongRun]:
         """Check the running tasks, and the seconds of ``finished`` runs by name. Return the long runs so far."""
         node = self._node
-        timeout = unattended_timeouts(node.settings).late
+        timeout = unattended_timeout(node.settings)
         now = time.monotonic()
         running = [(request.name, now - request.started_at) for request in node.ledger.at(Stage.RUNNING)]
         for name, seconds in (*finished.items(), *running):

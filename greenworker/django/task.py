@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -14,9 +15,12 @@ from greenworker.app.context import TaskContext
 from greenworker.app.hooks import ExceptionInfo
 from greenworker.app.task import Task
 from greenworker.django import api, records
+from greenworker.errors import GreenworkerError
 from greenworker.protocol.results import FAILURE, SUCCESS, ResultMeta
 from greenworker.settings.model import Settings
 from greenworker.settings.urls import is_rpc
+
+logger = logging.getLogger(__name__)
 
 # How a task waits until its RUNNING state is stored. A single wait would run out while another task blocks the loop.
 RUNNING_WAITS = (0.1,) * 10  # seconds
@@ -57,13 +61,9 @@ class DjangoTask(Task):
         result = self.task_result(context)
         result.worker_ids.append(context.hostname)
         records.update(result, status=records.Status.RUNNING, started_at=now, last_attempted_at=now)
-        if keeps_results(self.app.settings):
-            has_run = context.retries or context.delivery_info.get("redelivered")
-            if has_run and (found := self.app.results.get(records.record_id(task_id))):
-                earlier = records.result_of(self.definition, task_id, found.result)
-                result.worker_ids[:0] = earlier.worker_ids
-                result.errors[:0] = earlier.errors
-                records.update(result, started_at=earlier.started_at or now)
+        has_run = context.retries or context.delivery_info.get("redelivered")
+        if has_run and keeps_results(self.app.settings):
+            self._add_earlier_attempts(task_id, result)
         result.worker_ids[:0] = [""] * (context.retries + 1 - len(result.worker_ids))  # Django counts attempts by these
         if keeps_results(self.app.settings):
             stored = threading.Event()
@@ -71,6 +71,18 @@ class DjangoTask(Task):
             if not self.app.result_store.fault:  # a body that never yields would keep the writer from running
                 any(map(stored.wait, RUNNING_WAITS))
         api.signals.task_started.send(self._sender(result), task_result=result)
+
+    def _add_earlier_attempts(self, task_id: str, result: Any) -> None:
+        try:
+            found = self.app.results.get(records.record_id(task_id))
+        except GreenworkerError as exc:  # raised from ``before_start``, it would keep the task from running
+            logger.warning("The result of task %s will lack its earlier attempts: %s", task_id, exc)
+            return
+        if found:
+            earlier = records.result_of(self.definition, task_id, found.result)
+            result.worker_ids[:0] = earlier.worker_ids
+            result.errors[:0] = earlier.errors
+            records.update(result, started_at=earlier.started_at or result.started_at)
 
     def on_success(self, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         result = self.task_result(self.request)

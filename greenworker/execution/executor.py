@@ -260,7 +260,7 @@ class TaskExecutor:
                 return stopped_outcome
             if isinstance(exc, SystemExit | KeyboardInterrupt):
                 run.interrupted = run.interrupted or exc
-            return self._outcome_of(exc, request)
+            return outcome_of(exc, request)
         stopped_outcome = stopped(request, run)
         if stopped_outcome is not None:
             return stopped_outcome
@@ -291,20 +291,6 @@ class TaskExecutor:
             value = self._coroutines.run(value)
         return typed.dump_result(value)
 
-    def _outcome_of(self, exc: BaseException, request: Request) -> Outcome:
-        task = request.task
-        exc = deciding_exception(task, request, exc)
-        if isinstance(exc, Retry):
-            reason = exc.exc
-            if reason is None or reason.__traceback__ is None:  # it was never raised, so only the retry has a traceback
-                return Retried(exc, traceback_of(exc))
-            return Retried(exc, traceback_of(reason))
-        if isinstance(exc, Reject):
-            return Rejected(shorten(safe_str(exc.reason)), exc.requeue)
-        if isinstance(exc, Ignore):
-            return Ignored()
-        return Failed(exc, traceback_of(exc), expected=isinstance(exc, task.throws))
-
     def _start_own_limits(self, request: Request, run: Run) -> RunningLimits | None:
         if not self._limits:
             return None
@@ -321,6 +307,22 @@ class TaskExecutor:
         )
         limits.start()
         return limits
+
+
+def outcome_of(exc: BaseException, request: Request) -> Outcome:
+    """Return the outcome of a run whose body, or whose ``before_start``, has raised ``exc``."""
+    task = request.task
+    exc = deciding_exception(task, request, exc)
+    if isinstance(exc, Retry):
+        reason = exc.exc
+        if reason is None or reason.__traceback__ is None:  # it was never raised, so only the retry has a traceback
+            return Retried(exc, traceback_of(exc))
+        return Retried(exc, traceback_of(reason))
+    if isinstance(exc, Reject):
+        return Rejected(shorten(safe_str(exc.reason)), exc.requeue)
+    if isinstance(exc, Ignore):
+        return Ignored()
+    return Failed(exc, traceback_of(exc), expected=isinstance(exc, task.throws))
 
 
 def _after_checkpoints(request: Request, outcome: Outcome) -> Outcome:

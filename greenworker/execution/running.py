@@ -102,28 +102,25 @@ class RunningTasks:
         """Stop starting new tasks. Takes no lock."""
         self._pool.drain()
 
-    def requeue(self, *, acked: bool = True) -> int:
+    def requeue(self) -> int:
         """Requeue the message of every running task, and return their number.
 
         An interruptible body is interrupted, and its message is requeued after it has cleaned up. In other pools the
-        message is requeued immediately, since waiting would change nothing. With ``acked``, also stop tasks that were
-        acked early, which loses them. Tasks that the watchdog has already interrupted are left to clean up.
+        message is requeued immediately, since waiting would change nothing. Early-acked tasks are stopped too,
+        which loses them. Tasks that the watchdog has already interrupted are left to clean up.
         """
-        running = [request for request in self._all(acked) if not isinstance(request.stopping, Requeued)]
+        running = [each for each in self._ledger.at(Stage.RUNNING) if not isinstance(each.stopping, Requeued)]
         for request in running:
             if request.run is None or not interrupt(request, request.run, Requeued()):
                 self._settle(request, Requeued())
         return len(running)
 
-    def abandon(self, *, acked: bool = True) -> int:
+    def abandon(self) -> int:
         """Requeue the messages of bodies that swallowed their interruption, and return their number."""
-        running = self._all(acked)
+        running = self._ledger.at(Stage.RUNNING)
         for request in running:
             self._settle(request, Requeued())
         return len(running)
-
-    def _all(self, acked: bool) -> list[Request]:
-        return [request for request in self._ledger.at(Stage.RUNNING) if acked or request.delivery.settled is None]
 
     def _settle(self, request: Request, outcome: Outcome) -> None:
         try:

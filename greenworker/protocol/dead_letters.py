@@ -27,7 +27,7 @@ HOSTNAME_HEADER = "x-greenworker-hostname"
 TRIES_HEADER = "x-greenworker-tries"  # how many times the task was started
 WAS_PREFIX = "x-greenworker-was-"  # prefix of the headers that preserve neutralized fields
 CUT_HEADER = "x-greenworker-cut"  # names of the headers that were dropped to make room for ours
-BODY = "the body"  # listed in CUT_HEADER if the body was too large
+BODY = "the body"  # listed in CUT_HEADER if the body was too large, or had hidden arguments
 HISTORY_HEADER = "x-greenworker-history"
 MAX_HISTORY = 10  # only this many of the latest records are kept
 
@@ -88,8 +88,13 @@ def without_body(envelope: Envelope) -> Envelope:
     """Return a dead letter without its body, for a broker that rejects it as too large. The reason records the size."""
     headers, size = envelope.headers, len(envelope.body)
     reason = f"{headers[REASON_HEADER]} (its body of {size} bytes was too large for the dead-letter queue)"
-    cut = ", ".join(name for name in (headers.get(CUT_HEADER), BODY) if name)
-    return replace(envelope, body=b"", headers={**headers, REASON_HEADER: reason, CUT_HEADER: cut})
+    return cut_body(replace(envelope, headers={**headers, REASON_HEADER: reason}))
+
+
+def cut_body(envelope: Envelope) -> Envelope:
+    """Return a dead letter without its body, and with a header that says so."""
+    cut = ", ".join(name for name in (envelope.headers.get(CUT_HEADER), BODY) if name)
+    return replace(envelope, body=b"", headers={**envelope.headers, CUT_HEADER: cut})
 
 
 def has_body(envelope: Envelope) -> bool:

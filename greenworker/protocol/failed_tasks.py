@@ -31,7 +31,8 @@ class FailureDetails:
 
     ``arguments`` is text that honours ``argsrepr``. ``expires`` is the task's own expiry, as Unix time. ``in_chord``
     means that a chord has counted the failure. ``parameters`` name the positional arguments, so that a reader can mask
-    them without the project. Up to 0.11.0, they were not stored, and no text was masked.
+    them without the project. Up to 0.11.0, they were not stored, and no text was masked. ``is_hidden`` means that the
+    body was left out because the sender had hidden arguments.
     """
 
     id: str
@@ -42,6 +43,7 @@ class FailureDetails:
     expires: float | None = None
     in_chord: bool = False
     parameters: Sequence[str] | None = None
+    is_hidden: bool = False
 
 
 def pack_failure(letter: Envelope, details: FailureDetails) -> bytes:
@@ -68,6 +70,7 @@ def unpack_failure(stored: bytes | str, queue: str) -> tuple[Envelope, DeadLette
             None if given["expires"] is None else float(given["expires"]),
             bool(given["in_chord"]),
             [str(name) for name in given["parameters"]] if given.get("parameters") is not None else None,
+            bool(given.get("is_hidden")),
         )
         letter = Envelope(body, content_type, encoding, headers, dict(properties))
     except Exception as exc:  # kombu's decoders for typed values may raise anything

@@ -32,8 +32,6 @@ CELERY_DEFAULTS: Mapping[tuple[str, str], CeleryDefault] = {
     # The project's tasks and services have only been tried at Celery's concurrency.
     ("worker", "concurrency"): CeleryDefault(wording="one per core"),
     ("worker", "queues"): CeleryDefault(wording="the project's task_queues, or else its task_default_queue"),
-    # Celery's shutdown waits indefinitely. See settings/shutdown.
-    ("worker", "shutdown_timeout"): CeleryDefault(wording="no limit"),
     # Celery's processes and threads last from one task to the next, and its green threads do not.
     ("worker", "keep_context"): CeleryDefault(True, "{}, unless the gevent or eventlet pool is named"),
     # Celery's workers accept nesting deeper than our default.

@@ -141,7 +141,8 @@ class TaskSettings:
         3 * units.DAY,
         KEEP_FAILED,
         "How long a task that has failed is kept on the broker with its arguments, so that greenworker failed can "
-        "list it and send it again. With no, it is not kept.",
+        "list it and send it again. With no, it is not kept. Arguments that were hidden with argsrepr or kwargsrepr "
+        "are kept only if this is set.",
     )
     history: float = setting(
         0.0,

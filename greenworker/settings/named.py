@@ -194,6 +194,11 @@ class TaskPatternSettings:
         "Whether these tasks are thread-safe: see [task] thread_safe.",
         default_note="[task] thread_safe",
     )
+    acks_late: bool | None = optional(
+        Boolean(),
+        "Whether these tasks run again if their process dies: see [task] acks_late.",
+        default_note=_OWN,
+    )
     time_limit: float | None = optional(
         _TIME_LIMIT, "Hard time limit. It also overrides a limit that is given with the call.", default_note=_OWN
     )

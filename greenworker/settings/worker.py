@@ -244,13 +244,12 @@ class WorkerSettings:
         "name, and a Celery project's worker also answers to celery@%h.",
         flags=("-n", "--name", "--hostname"),
     )
-    shutdown_timeout: float = setting(
-        60.0,
+    shutdown_timeout: float | None = optional(
         Duration(),
         "How long a warm shutdown waits for running tasks. After that, late-acked tasks are requeued, and early-acked "
-        "ones are lost. Where the default has no limit and nobody else would end the wait, as under the systemd unit "
-        "or at a reload, it is an hour. See docs/how-to/deployment.md.",
-        default_note="1m for late-acked tasks, and no limit for early-acked ones",
+        "ones are lost. If this is not set and nobody else would end the wait, as under the systemd unit or at a "
+        "reload, it is an hour. See docs/how-to/deployment.md.",
+        default_note="no limit",
     )
     prefetch_multiplier: float = setting(
         2.0,

@@ -38,7 +38,7 @@ from greenworker.service.ipc import (
 )
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
-from greenworker.settings.shutdown import shutdown_timeouts, unattended_timeouts
+from greenworker.settings.shutdown import shutdown_timeout, unattended_timeout
 from greenworker.supervisor import orphans
 from greenworker.supervisor.child import Child
 from greenworker.supervisor.launcher import Spawn, become_subreaper, fork, launch
@@ -84,6 +84,7 @@ class Supervisor:
     _reload_at: float = -math.inf  # when the last reload was requested
     _is_reload_cancelled: bool = False  # this and the next one describe that reload
     _exits_before_reload: int = 0
+    _is_hastened: bool = False  # a cold shutdown was requested
     _stop_on_hangup: bool = False  # SIGHUP means that the terminal was closed
 
     def __post_init__(self) -> None:
@@ -107,12 +108,23 @@ class Supervisor:
         with _signals() as signal_fd:
             while self.workers or not self._stopping:
                 self.run_once(signal_fd)
-            deadline = time.monotonic() + TEMPLATE_EXIT_TIMEOUT + STACK_DUMP_DELAY
-            while self._table.entries and time.monotonic() < deadline:  # templates run the project's exit handlers
-                self.run_once(signal_fd)
+            self._wait_for_templates(signal_fd)
         if self._reconciler.exit_code and not self._ready:
             self.service.notify_failure()
         return self._reconciler.exit_code
+
+    def _wait_for_templates(self, signal_fd: int) -> None:
+        """Wait while the templates run the project's exit handlers. Each ends itself if that takes too long."""
+        began = time.monotonic()
+        longest = max(map(unattended_timeout, [self.settings, *self.settings.by_worker.values()]))
+        while self._table.entries:
+            patience = 0.0 if self._is_hastened else longest
+            if time.monotonic() > began + patience + TEMPLATE_EXIT_TIMEOUT + STACK_DUMP_DELAY:
+                break
+            self.run_once(signal_fd)
+        for template in self._table.entries:
+            logger.error("The %s has not exited in time; killing it", template)
+            template.send_signal(signal.SIGKILL)
 
     def run_once(self, signal_fd: int) -> None:
         """Run one loop iteration, waiting at most POLL_INTERVAL. Signal numbers are read from ``signal_fd``."""
@@ -251,6 +263,8 @@ class Supervisor:
                 logger.info("Received %s: stopping the workers", signum.name)
             if signum is signal.SIGTERM and term_means_quit():
                 signum = signal.SIGQUIT
+            is_second_ctrl_c = signum is signal.SIGINT and self._stopping
+            self._is_hastened |= signum is signal.SIGQUIT or is_second_ctrl_c
             self._reconciler.stop(signal.SIGTERM if signum is signal.SIGHUP else signum, time.monotonic())
 
     def _signal_all(self, signum: signal.Signals) -> None:
@@ -357,8 +371,8 @@ class Supervisor:
         silent = child.silent_for(now)
         limit = math.inf if child.report.may_block else self.settings.guardian.hang_after + HANG_MARGIN
         if self._stopping:
-            timeouts = unattended_timeouts if self.service.address else shutdown_timeouts
-            timeout = timeouts(child.generation.settings_of(child.worker_name)).early
+            timeout_of = unattended_timeout if self.service.address else shutdown_timeout
+            timeout = timeout_of(child.generation.settings_of(child.worker_name))
             limit = min(limit, HANG_MARGIN + max(0.0, child.changed_at + timeout - now))
         if silent > limit + STACK_DUMP_DELAY:
             blocked = child.blocked or {}

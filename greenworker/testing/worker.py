@@ -9,6 +9,7 @@ from typing import Self
 from greenworker.app.app import App
 from greenworker.settings import Settings
 from greenworker.settings.model import Origin
+from greenworker.settings.shutdown import unattended_timeout
 from greenworker.testing.coroutines import SessionRunner
 from greenworker.testing.termination import TerminableTasks
 from greenworker.worker.controller import WorkController
@@ -91,6 +92,6 @@ class InProcessWorker:
     def _stop(self) -> None:
         if self._controller is not None:
             self._controller.shutdown.request(ShutdownMode.WARM)
-        self._thread.join(self._settings.worker.shutdown_timeout + HANG_TIMEOUT)
+        self._thread.join(unattended_timeout(self._settings) + HANG_TIMEOUT)
         if self._thread.is_alive():
             raise RuntimeError("the in-process worker did not stop: a task from this test is still running")

@@ -47,7 +47,7 @@ from greenworker.service.handover import Handover
 from greenworker.service.ipc import REPORT_INTERVAL, Report
 from greenworker.settings import Settings
 from greenworker.settings.baseline import baseline_of, has_one_slot
-from greenworker.settings.shutdown import quit_interrupts, shutdown_timeouts, unattended_timeouts
+from greenworker.settings.shutdown import quit_interrupts, shutdown_timeout, unattended_timeout
 from greenworker.signals import (
     worker_init,
     worker_process_init,
@@ -58,6 +58,7 @@ from greenworker.signals import (
 )
 from greenworker.worker.engine import Engine
 from greenworker.worker.isolation import Isolation
+from greenworker.worker.process.last_threads import warn_of_last_threads
 from greenworker.worker.process.restart import Restarter, SpawnPreflight
 from greenworker.worker.process.signals import (
     PAUSE_SIGNALS,
@@ -76,7 +77,7 @@ MAX_ARGUMENT_CHARS = 500  # characters of a task's arguments to show
 # Seconds to reconnect and settle finished tasks, so that other workers do not rerun them. With quorum queues, a
 # reconnect first declares all the delay queues.
 SETTLE_TIMEOUT = 10.0
-EXIT_TIMEOUT = 5.0  # seconds for the interpreter to exit after shutdown; it waits for threads left by tasks
+EXIT_TIMEOUT = 5.0  # seconds for the threads that tasks have left, unless the shutdown ``is_patient``
 
 
 class TaskExecution(Protocol):
@@ -133,6 +134,7 @@ class WorkController:
     is_shutdown_broadcast = False  # set by the mailbox
     is_told_to_pause = False  # written by the guardian, so even while the loop is blocked
     _acks_expire_at = 0.0  # monotonic; after that, the broker takes back the messages of its last tasks anyway
+    _has_stopped = False  # only the project's threads and exit handlers are left
     _shutdown_mode: ShutdownMode | None = None  # as last requested
 
     def __init__(
@@ -181,6 +183,7 @@ class WorkController:
         self._index = index
         self._is_fork = is_fork
         self._wants_recycle = False
+        self._announcements: list[threading.Event] = []  # each is set when ``worker_shutting_down`` has been sent
         self._reload_requests = 0
         self._is_paused = False  # by TSTP
         self._was_ready = False  # written by the consumer loop
@@ -218,7 +221,8 @@ class WorkController:
             self.consumer,
             self.execution.running,
             self.ledger,
-            timeouts=shutdown_timeouts(settings),
+            timeout=shutdown_timeout(settings),
+            waits_for_project=settings.celery_pool is not None,
             cold_delay=self.engine.cold_delay,
             exit_within=self.guardian.exit_within,
             close_steps=functools.partial(self.blueprint.close, self),
@@ -363,6 +367,8 @@ class WorkController:
     def _stop(self) -> None:
         """Stop all steps, without waiting for tasks whose messages were requeued."""
         self._restarter.stop()
+        for announced in tuple(self._announcements):  # the guardian's deadline also ends this wait
+            announced.wait(None if self.shutdown.is_patient else EXIT_TIMEOUT)
         if self.shutdown.requeued:
             self.blueprint.terminate(self)
             logger.warning("Stopped; %s", self.shutdown.summary())
@@ -373,7 +379,12 @@ class WorkController:
         if self.isolation.modes.has_green_tasks:
             worker_process_shutdown.send(self.hostname, pid=os.getpid(), exitcode=0)
         worker_shutdown.send(self)
-        if self.guardian.has_deadline:
+        self._has_stopped = True
+        if not self.guardian.has_deadline:  # embedded in another program
+            return
+        if self.shutdown.is_patient:
+            warn_of_last_threads()
+        else:
             self.guardian.exit_within(EXIT_TIMEOUT)
 
     def _exit_code(self) -> int:
@@ -403,17 +414,25 @@ class WorkController:
 
         Receivers may block, so they run in their own thread: the signal listener must stay free for the next signal.
         """
+        announced = threading.Event()
+        self._announcements.append(announced)  # first, or an idle worker could stop without waiting for it
         self.shutdown.request(mode)
         # A remote shutdown comes twice, because the supervisor passes it on to all processes.
         is_echo = self._remote_shutdown and mode is self._shutdown_mode
         self._shutdown_mode = mode
         if is_echo or not worker_shutting_down.receivers:
+            announced.set()
             return
         exit_code = EXIT_PUT_BACK if mode is ShutdownMode.COLD or self._stalled else EXIT_OK
         fields = {"sig": signum.name, "how": mode.value.title(), "exitcode": exit_code}
-        threading.Thread(
-            target=worker_shutting_down.send, args=(self.hostname,), kwargs=fields, name="shutting-down", daemon=True
-        ).start()
+
+        def announce() -> None:
+            try:
+                worker_shutting_down.send(self.hostname, **fields)
+            finally:
+                announced.set()
+
+        threading.Thread(target=announce, name="shutting-down", daemon=True).start()
 
     def _grace_period(self, signum: signal.Signals) -> float | None:
         """Return the seconds that the process has left after ``signum``, or None if that is not a shutdown signal.
@@ -423,6 +442,8 @@ class WorkController:
         if signum in PAUSE_SIGNALS:
             self.is_told_to_pause = signum is signal.SIGTSTP
         mode = self._guardian_signals.mode_for(signum)
+        if mode is ShutdownMode.COLD and self._has_stopped:
+            return EXIT_TIMEOUT
         if mode is not None:
             self.execution.excuse_death()
         return None if mode is None else self.shutdown.start_deadline(mode)
@@ -476,7 +497,7 @@ class WorkController:
 
     def limit_shutdown(self) -> None:
         """Give the shutdown, now or later, a deadline, because nobody else would end its wait for running tasks."""
-        self.shutdown.limit(unattended_timeouts(self.settings))
+        self.shutdown.limit(unattended_timeout(self.settings))
 
     def keep_alive(self) -> None:
         """Send the broker a heartbeat. Called from a native thread while the loop is blocked."""

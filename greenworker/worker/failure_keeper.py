@@ -19,7 +19,7 @@ from typing import NamedTuple
 from greenworker.app.app import App
 from greenworker.app.masking import MaskedCall
 from greenworker.app.services import failed_store
-from greenworker.app.task_sections import keep_failed_for
+from greenworker.app.task_sections import is_keep_failed_set, keep_failed_for
 from greenworker.base.clock import Clock
 from greenworker.base.threads import QueueThread
 from greenworker.base.units import format_duration
@@ -29,7 +29,7 @@ from greenworker.execution.chords import is_part
 from greenworker.execution.links import later_tasks
 from greenworker.execution.outcome import Failed, Outcome, Rejected, TimedOut
 from greenworker.execution.request import Request
-from greenworker.protocol.dead_letters import dead_letter, without_body
+from greenworker.protocol.dead_letters import cut_body, dead_letter, without_body
 from greenworker.protocol.display import MAX_REPR_CHARS, safe_str, shorten
 from greenworker.protocol.failed_tasks import FailureDetails, pack_failure
 from greenworker.protocol.message import as_sent
@@ -124,6 +124,10 @@ class FailureKeeper:
             hostname=self._hostname,
             tries=message.retries + 1,
         )
+        # Whoever hides an argument from the log does not expect it to stay on the broker for days.
+        is_hidden = call.is_hidden_by_sender and not is_keep_failed_set(self._app, request.task)
+        if is_hidden:
+            letter = cut_body(letter)
         details = FailureDetails(
             message.id,
             message.task,
@@ -133,6 +137,7 @@ class FailureKeeper:
             None if message.expires is None else message.expires.timestamp(),
             in_chord=any(map(is_part, (message, *later_tasks(message.chain or ())))),
             parameters=call.parameters,
+            is_hidden=is_hidden,
         )
         return pack_failure(letter if len(letter.body) <= MAX_BODY_BYTES else without_body(letter), details)
 

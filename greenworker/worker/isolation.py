@@ -31,6 +31,7 @@ from greenworker.pool.base import Pool
 from greenworker.settings.baseline import Baseline, has_default_concurrency, has_fixed_concurrency, has_one_slot
 from greenworker.settings.model import Settings
 from greenworker.settings.named import GREEN, PROCESS
+from greenworker.settings.shutdown import UNATTENDED_TIMEOUT, unattended_timeout
 from greenworker.worker.engine import Engine
 
 if TYPE_CHECKING:  # imported where they are used, because most workers with only green tasks need none of them
@@ -96,11 +97,14 @@ class Isolation:
         if self.server is None:
             return None
         from greenworker.execution.isolation.children.pool import ChildPool
-        from greenworker.execution.isolation.children.process import ChildServices
+        from greenworker.execution.isolation.children.process import EXIT_TIMEOUT, ChildServices
         from greenworker.execution.scheduling.gates.child import ChildGate
 
         handoff, soft_limit_error = engine.handoff(self._app), engine.executor.soft_limit_error
-        services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event, connect_child)
+        exit_timeout = EXIT_TIMEOUT
+        if self.settings.celery_pool is not None:  # prefork waits for worker_process_shutdown however long it takes
+            exit_timeout = max(UNATTENDED_TIMEOUT, unattended_timeout(self.settings))
+        services = ChildServices(self.server, handoff, timer, soft_limit_error, send_event, connect_child, exit_timeout)
         self._gate = ChildGate(
             names=self.modes,
             pool=ChildPool(services, self.own_index if self.modes.has_green_tasks else None, self._is_kept),

@@ -2,6 +2,7 @@
 
 Consuming stops first, so that other workers get the prefetched messages immediately. The connection stays open until
 the last settlement is written, and only then does the loop exit. If even that hangs, the guardian kills the process.
+A Celery project's shutdown handlers and threads have the same time as its tasks, as they do in Celery.
 
 Timeouts are measured from the signal, which a native thread receives. A CPU-bound task may prevent the shutdown thread
 from running at all; the watchdog thread interrupts such a task when its time is up (``expire``).
@@ -21,7 +22,7 @@ from greenworker.execution.ledger import Ledger
 from greenworker.execution.outcome import Requeued
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.running import RunningTasks
-from greenworker.settings.shutdown import UNATTENDED_TIMEOUT, ShutdownTimeouts
+from greenworker.settings.shutdown import UNATTENDED_TIMEOUT
 from greenworker.worker.process.signals import ShutdownMode
 
 logger = logging.getLogger(__name__)
@@ -31,7 +32,6 @@ INTERRUPT_TIMEOUT = 0.3  # for interrupted tasks to clean up; the process should
 SETTLE_TIMEOUT = 3.0  # for the settlements of abandoned tasks to be written
 HANG_TIMEOUT = 25.0  # for everything after ``shutdown_timeout``; then the guardian kills the process
 IDLE_TIMEOUT = 60.0  # replaces an unlimited wait once no task runs: for the broker to take acks, and for steps to stop
-RECOUNT_INTERVAL = 1.0  # how often the watchdog looks for early-acked tasks; with 100,000 running, that is slow
 POLL_INTERVAL = 0.25  # how often a warm shutdown checks whether a cold one was requested
 
 
@@ -47,16 +47,17 @@ class Shutdown:
         running: RunningTasks,
         ledger: Ledger,
         *,
-        timeouts: ShutdownTimeouts,
+        timeout: float,
         exit_within: Callable[[float], None],
         close_steps: Callable[[], None],
         cold_delay: float = 0.0,
+        waits_for_project: bool = False,
         on_request: Callable[[], None] = lambda: None,
     ) -> None:
         """``exit_within`` sets the guardian's deadline. ``close_steps`` closes the worker's blueprint.
 
         A cold shutdown gives running tasks ``cold_delay`` seconds. ``on_request`` is called from any thread, and must
-        take no lock.
+        take no lock. With ``waits_for_project``, what follows the last task gets no deadline of its own.
         """
         self.requeued = 0
         self._acked: list[Request] = []  # of ``requeued``: those that were running, and will not be redelivered
@@ -67,7 +68,9 @@ class Shutdown:
         self._consumer = consumer
         self._running = running
         self._ledger = ledger
-        self._timeout, self._acked_timeout = timeouts
+        self._timeout = timeout
+        self._is_timeout_set = not math.isinf(timeout)
+        self._waits_for_project = waits_for_project
         self._exit_within = exit_within
         self._close_steps = close_steps
         self._on_request = on_request
@@ -76,21 +79,27 @@ class Shutdown:
         self._cold_delay = cold_delay
         # When each mode was first requested (monotonic). Also written by the guardian's thread.
         self._requested_at: dict[ShutdownMode, float] = {}
-        self._has_acked, self._recount_at = False, 0.0  # used only by the watchdog
 
     @property
     def begun(self) -> bool:
         """Whether a shutdown was requested, even if a CPU-bound task is preventing it from starting."""
         return bool(self._requested_at)
 
-    def limit(self, timeouts: ShutdownTimeouts) -> None:
-        """Replace those timeouts that are unlimited. If the shutdown has begun, they count from now."""
+    @property
+    def is_patient(self) -> bool:
+        """Whether the project's shutdown handlers and threads may take the rest of the timeout."""
+        is_cut_short = self.requeued > 0 or ShutdownMode.COLD in self._requested_at
+        return self._waits_for_project and not is_cut_short
+
+    def limit(self, timeout: float) -> None:
+        """Replace the timeout if it is unlimited. If the shutdown has begun, the new one counts from now."""
+        if not math.isinf(self._timeout):
+            return
         now = time.monotonic()
         waited = now - self._requested_at.get(ShutdownMode.WARM, now)
-        if math.isinf(self._timeout):
-            self._timeout = waited + timeouts.late
-        if math.isinf(self._acked_timeout):
-            self._acked_timeout = waited + timeouts.early
+        self._timeout = waited + timeout
+        if self.begun:
+            self._exit_within(timeout + HANG_TIMEOUT)
 
     def summary(self) -> str:
         """Say what has become of the tasks that could not finish."""
@@ -113,31 +122,30 @@ class Shutdown:
         self._requested_at.setdefault(mode, time.monotonic())
         self._running.drain()  # the consumer needs several loop iterations to close, and each could start a task
         self._on_request()
-        timeout = self._acked_timeout if self._count_acked() else self._timeout
-        return HANG_TIMEOUT + (timeout if mode is ShutdownMode.WARM else self._cold_delay)
+        return HANG_TIMEOUT + (self._timeout if mode is ShutdownMode.WARM else self._cold_delay)
 
     def expire(self, request: Request | None) -> bool:
         """Return True if time is up for ``request``, which is blocking the loop, or for all tasks if it is None.
 
         If so, mark the request for the signal handler to interrupt. Called by the watchdog, so it takes no lock.
         """
-        now = time.monotonic()
-        if now < self._deadline(acked=False):
-            return False
-        if request is None and now >= self._recount_at:
-            self._has_acked, self._recount_at = self._count_acked() > 0, now + RECOUNT_INTERVAL
-        acked = self._has_acked if request is None else request.delivery.settled is not None
-        if now < self._deadline(acked=acked):
+        if time.monotonic() < self._deadline():
             return False
         if request is not None and not isinstance(request.stopping, Requeued):
             request.stopping = Requeued()
             self.requeued += 1
-            (self._acked if acked else self._unacked).append(request)
+            self._note_interrupted(request)
         return True
 
-    def _deadline(self, *, acked: bool) -> float:
-        """Return when to interrupt early-acked tasks (``acked``), or the other tasks."""
-        warm = self._requested_at.get(ShutdownMode.WARM, math.inf) + (self._acked_timeout if acked else self._timeout)
+    def _note_interrupted(self, request: Request) -> None:
+        if request.delivery.settled is None:
+            self._unacked.append(request)
+        else:
+            self._acked.append(request)
+
+    def _deadline(self) -> float:
+        """Return when to interrupt the running tasks."""
+        warm = self._requested_at.get(ShutdownMode.WARM, math.inf) + self._timeout
         return min(warm, self._requested_at.get(ShutdownMode.COLD, math.inf) + self._cold_delay)
 
     @property
@@ -146,12 +154,8 @@ class Shutdown:
         return time.monotonic() >= self._requested_at.get(ShutdownMode.COLD, math.inf) + self._cold_delay
 
     def _count_acked(self) -> int:
-        """Return the number of early-acked tasks that would be lost: running, or with their result not yet stored.
-
-        Batches count too, since only their strategy knows when it acks.
-        """
-        unsettled = self._ledger.at(Stage.RUNNING, Stage.FINISHED)
-        return sum(request.delivery.settled is not None for request in unsettled) + len(self._ledger.batches)
+        """Return the number of early-acked tasks that have finished, and whose result is not stored yet."""
+        return sum(request.delivery.settled is not None for request in self._ledger.at(Stage.FINISHED))
 
     def request(self, mode: ShutdownMode) -> None:
         """Start shutting down, without waiting.
@@ -170,12 +174,6 @@ class Shutdown:
                 f", waiting {_describe_wait(self._timeout)} for running tasks ({running}). Press Ctrl-C again to "
                 "interrupt them"
             )
-            acked = self._count_acked() if self._acked_timeout > self._timeout else 0
-            if acked:
-                wait += (
-                    f". {acked} of them would be lost because they were acked early, so they get "
-                    f"{_describe_wait(self._acked_timeout)}"
-                )
             self._begin(f"Warm shutdown: accepting no new tasks{wait if running else ''}")
 
     def _begin(self, message: str) -> None:
@@ -190,34 +188,42 @@ class Shutdown:
         self._consumer.close()  # not left to its step, which may not have started yet
         try:
             self._close_steps()
-            drained = self._drain(acked=False)
-            if not drained and self._acked_timeout > self._timeout and self._count_acked() and not self._is_cold:
-                self._requeue(acked=False)
-                drained = self._drain(acked=True)
-            if not drained:
-                self._requeue(acked=True)
+            if not self._drain():
+                self._requeue()
             self._wait_for_loop()
         finally:
             deliveries = [each.delivery for each in self._unacked]
             self._unreturned = sum(each.settled is None or each.channel.closed for each in deliveries)
             self._source = self._consumer.source
-            self._exit_within(IDLE_TIMEOUT + HANG_TIMEOUT)
+            if not self.is_patient:
+                self._exit_within(IDLE_TIMEOUT + HANG_TIMEOUT)
             self._consumer.stop()
 
-    def _drain(self, *, acked: bool) -> bool:
+    def _drain(self) -> bool:
         """Wait for running tasks. Return False if any remain at the deadline, or if a cold shutdown is requested.
 
         Also wait for the consumer loop to close: see ``_wait_for_loop``.
         """
         closed = self._consumer.closed
-        while not self._is_cold and (remaining := self._deadline(acked=acked) - time.monotonic()) > 0:
-            if math.isinf(remaining) and not (self._ledger.at(Stage.RUNNING) or self._ledger.batches):
-                self.limit(ShutdownTimeouts(IDLE_TIMEOUT, UNATTENDED_TIMEOUT))  # only a server can hold it up now
+        last_run_at = time.monotonic()
+        while not self._is_cold and (remaining := self._deadline() - time.monotonic()) > 0:
+            if self._ledger.at(Stage.RUNNING) or self._ledger.batches:
+                last_run_at = time.monotonic()
+            elif self._has_waited_for_servers(time.monotonic() - last_run_at):
+                break
             interval = min(remaining, POLL_INTERVAL)
             if closed.wait(interval) and self._ledger.wait_empty(interval):
                 return True
         closed.wait(INTERRUPT_TIMEOUT)  # no longer, since a task may be blocking the loop
         return self._ledger.wait_empty(0.0)
+
+    def _has_waited_for_servers(self, seconds: float) -> bool:
+        """Return whether to give up on a broker or a result store, ``seconds`` after the last task has ended."""
+        if self._is_timeout_set:
+            return False
+        if self._count_acked():  # its result would be lost, while a late-acked task only runs again
+            return seconds > UNATTENDED_TIMEOUT
+        return seconds > IDLE_TIMEOUT
 
     def _wait_for_loop(self) -> None:
         """Give the consumer loop, and the last messages it received, some time before the connection closes.
@@ -229,22 +235,20 @@ class Shutdown:
         if not closed.is_set() and closed.wait(SETTLE_TIMEOUT):
             self._ledger.wait_empty(SETTLE_TIMEOUT)
 
-    def _requeue(self, *, acked: bool) -> None:
-        """Requeue running tasks. With ``acked``, also terminate early-acked ones, which are then lost."""
-        uncounted = [each for each in self._ledger.at(Stage.RUNNING) if not isinstance(each.stopping, Requeued)]
-        self._unacked += [each for each in uncounted if each.delivery.settled is None]
-        if acked:
-            self._acked += [each for each in uncounted if each.delivery.settled is not None]
-        count = self._running.requeue(acked=acked)
+    def _requeue(self) -> None:
+        """Requeue the running tasks, and terminate the early-acked ones, which are then lost."""
+        for request in self._ledger.at(Stage.RUNNING):
+            if not isinstance(request.stopping, Requeued):  # otherwise ``expire`` has noted it
+                self._note_interrupted(request)
+        count = self._running.requeue()
         self.requeued += count
-        if count or acked:
-            logger.warning("Interrupting %d running task(s)", count)
+        logger.warning("Interrupting %d running task(s)", count)
         if self._ledger.wait_empty(INTERRUPT_TIMEOUT):
             return
-        abandoned = self._running.abandon(acked=acked)
+        abandoned = self._running.abandon()
         if abandoned:
             logger.warning("%d task(s) did not stop; requeuing their messages anyway, unless they are acked", abandoned)
-        if acked and not self._ledger.wait_empty(SETTLE_TIMEOUT):
+        if not self._ledger.wait_empty(SETTLE_TIMEOUT):
             left = len(self._ledger) + len(self._ledger.batches)
             finished = [each for each in self._ledger.at(Stage.FINISHED) if not isinstance(each.stopping, Requeued)]
             self._unstored = sum(each.delivery.settled is not None for each in finished)

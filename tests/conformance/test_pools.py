@@ -30,7 +30,8 @@ POOLS = [pytest.param(pool, marks=FULL) for pool in ("prefork", "eventlet", "thr
 class Run:
     """Either worker, with nothing but the given flags."""
 
-    def __init__(self, scene: Scene) -> None:
+    def __init__(self, scene: Scene, project: str = PROJECT) -> None:
+        self.project = project
         self.scene = scene
         self.log = scene.folder / "worker.log"
 
@@ -39,7 +40,7 @@ class Run:
         scene = self.scene
         urls = {"BROKER": scene.url, "BACKEND": scene.results_url, "SETTINGS": json.dumps(settings or {})}
         environ = environment(scene.folder, {**scene.journal.environ, **urls, **variables})
-        app = () if "CELERY_APP" in variables else ("-A", PROJECT)
+        app = () if "CELERY_APP" in variables else ("-A", self.project)
         arguments = [sys.executable, "-m", command, *app, "worker", *flags]
         with self.log.open("w") as log:
             process = subprocess.Popen(arguments, cwd=scene.folder, env=environ, stdout=log, stderr=log)

@@ -109,6 +109,8 @@ def reason_to_skip(task: FailedTask, now: float) -> str:
         return "expired"
     if task.details.in_chord:  # counting it again would be ignored, or by Celery's backends taken for another part
         return "part of a chord that has counted the failure; send the whole chord again"
+    if task.details.is_hidden:
+        return "sent with argsrepr or kwargsrepr, so the arguments were not kept; to keep them, set [task] keep_failed"
     return "" if has_body(task.letter.envelope) else "too large, so the arguments were not kept"
 
 

@@ -19,9 +19,11 @@ from greenworker.app.send import outages
 from greenworker.app.send.messages import send_options
 from greenworker.app.send.overrides import SendCall, apply_overrides
 from greenworker.app.send.unique import publish_locked
+from greenworker.app.send.unjoined import hold_until_commit
 from greenworker.app.typed.calls import dump_call
 from greenworker.app.workflow import CHAIN, CHORD, GROUP, Node
 from greenworker.broker.publisher import Outgoing
+from greenworker.broker.transactions import CALLER
 from greenworker.errors import AppError, EncodeError, ResultsAwayError, ResultsError, StateFolderError
 from greenworker.settings.secrets import mask
 from greenworker.settings.urls import NO_RESULTS, is_rpc
@@ -59,6 +61,17 @@ def send(app: Client, node: Node) -> Result:
     if node["subtask_type"] is not None:
         _store_outline(app, result.id, node)
     return result
+
+
+def send_eagerly(app: Client, node: Node) -> Result:
+    """Run a normalized workflow in this process, as ``always_eager`` asks: now, or when the caller commits."""
+    run = partial(app.apply_workflow, node, throw=None, encoded=True)
+    caller = CALLER.get()
+    if caller is None:
+        return run()
+    workflow.assign_ids(node)
+    hold_until_commit(caller.connection, run)
+    return result_of(app, node)
 
 
 def _prepare(app: Client, call: Node) -> list[Outgoing]:

@@ -29,6 +29,16 @@ ROWS = (
         },
     ),
     Row(
+        name="celery_in_transaction",
+        kind=Kind.BUILT_IN,
+        change="Once a program has called `in_transaction`, Celery refuses a task that cannot join that transaction.",
+        reason="Celery discards the errors of signal receivers, so none of those could refuse a task.",
+        loss="With another broker than PostgreSQL, a task runs although its transaction was rolled back",
+        code="broker/transactions.py",
+        tested=CELERY,
+        patches={"celery.app.base:Celery": "send_task"},
+    ),
+    Row(
         name="celery_fast_path",
         kind=Kind.BUILT_IN,
         change="Tasks without hooks skip Celery's tracer, and all tasks share one result backend.",

@@ -7,11 +7,11 @@ ROWS = (
     Row(
         name="exit_handlers",
         kind=Kind.REQUIRED,
-        change="Exit handlers run before a restart, and a forked worker drops those of its template.",
+        change="Threads end and exit handlers run before a restart, and a forked worker drops those of its template.",
         reason="`exec` skips them, and a fork inherits them.",
         loss="Buffers are not flushed, or a fork removes its template's files",
-        code="cli/process.py worker/process/template.py",
-        private_names={"atexit": "_clear _run_exitfuncs"},
+        code="cli/process.py worker/process/template.py worker/process/last_threads.py",
+        private_names={"atexit": "_clear _run_exitfuncs", "threading": "_shutdown"},
     ),
     Row(
         name="signals",

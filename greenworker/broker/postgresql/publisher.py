@@ -10,11 +10,12 @@ from greenworker.broker.postgresql.connection import InterruptedCallError, Inval
 from greenworker.broker.postgresql.publishing import publish
 from greenworker.broker.postgresql.queues import PostgresQueues
 from greenworker.broker.postgresql.server import Database
-from greenworker.broker.postgresql.transactions import Transaction, check_not_unique, is_new_task, joined
+from greenworker.broker.postgresql.transactions import Transaction, joined
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.sql.content import publication_of
 from greenworker.broker.sql.publisher import SqlPublisher, marking_unpublished
 from greenworker.broker.sql.store import Publication
+from greenworker.broker.transactions import check_not_unique, is_new_task
 from greenworker.errors import BrokerError, PublishError, RefusedError
 
 

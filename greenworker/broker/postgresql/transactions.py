@@ -28,7 +28,6 @@ from greenworker.broker.sql.store import Publication
 from greenworker.broker.transactions import CALLER, Caller
 from greenworker.errors import AppError
 from greenworker.green.aio.hub_calls import in_calling_thread
-from greenworker.protocol.locks import LOCK_HEADER
 
 _ROUTE = "SELECT greenworker.route($1)"
 
@@ -52,19 +51,6 @@ def _atomic_block(alias: str) -> Caller | None:
     # TestCase's transaction is not the project's own, and would refuse its unique tasks.
     is_in_test_case = any(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
     return Caller(connection) if connection.in_atomic_block and not is_in_test_case else None
-
-
-def is_new_task(headers: Mapping[str, Any]) -> bool:
-    """Return whether a message with these headers may join a transaction."""
-    return "task" in headers and not headers.get("retries") and headers.get("id") != headers.get("parent_id")
-
-
-def check_not_unique(headers: Mapping[str, Any]) -> None:
-    if LOCK_HEADER in headers:
-        raise AppError(
-            f"task {headers['task']} is unique, so it cannot join a transaction: a rollback would leave its lock, and "
-            "until the commit an equal call would take that over; use delay_on_commit, or send it after the commit"
-        )
 
 
 class Transaction:

@@ -13,9 +13,10 @@ from greenworker.broker.postgresql.address import parse_address
 from greenworker.broker.postgresql.publishing import UnconfirmedError, publish
 from greenworker.broker.postgresql.queues import PostgresQueues
 from greenworker.broker.postgresql.server import CALL_TIMEOUT, Database
-from greenworker.broker.postgresql.transactions import check_not_unique, is_new_task, joined
+from greenworker.broker.postgresql.transactions import joined
 from greenworker.broker.sql.store import Publication
 from greenworker.broker.sql.transport import SqlTransport
+from greenworker.broker.transactions import check_not_unique, is_new_task
 from greenworker.settings.secrets import mask_url
 
 # The headers, body and receipt of the caller's last message, if that is in doubt. kombu retries with the same objects.

@@ -262,13 +262,7 @@ def with_project(settings: Settings, celery: Any) -> Settings:
     merged.problems += _unsupported_classes(project)
     merged.put_default("task", "acks_late")
     merged.put_default("worker", "max_depth")
-    merged.settings = replace(merged.settings, celery_pool=_celery_pool(merged, project))
-    if merged.settings.celery_pool in POOLS and merged.is_unset("worker", "pool"):
-        merged.put("worker", "pool", merged.settings.celery_pool, from_project("worker_pool"))
-    for mapping in MAPPED:
-        value = project.get(mapping.name, conf.UNSET)
-        if value is not conf.UNSET:
-            merged.take(mapping, value)
+    _add_pool_and_mapped(merged, project)
     _add_isolation(merged)
     if merged.settings.celery_pool not in PATCHED_POOLS:
         merged.put_default("worker", "keep_context")
@@ -294,6 +288,26 @@ def with_project(settings: Settings, celery: Any) -> Settings:
         merged.settings = replace(merged.settings, limits=MappingProxyType(unlimited))
         merged.origins["limit *", "rate_limit"] = from_project("worker_disable_rate_limits")
     return merged.result()
+
+
+def with_pool_of_project(settings: Settings, celery: Any) -> Settings:
+    """Return the part of ``with_project`` that decides where tasks run.
+
+    It reports no problems, and leaves the queues and servers alone, because receivers of signals may yet change those.
+    """
+    merged = _Merged(settings)
+    _add_pool_and_mapped(merged, conf.explicit_settings(celery))
+    return replace(merged.settings, origins=MappingProxyType(merged.origins))
+
+
+def _add_pool_and_mapped(merged: _Merged, project: Any) -> None:
+    merged.settings = replace(merged.settings, celery_pool=_celery_pool(merged, project))
+    if merged.settings.celery_pool in POOLS and merged.is_unset("worker", "pool"):
+        merged.put("worker", "pool", merged.settings.celery_pool, from_project("worker_pool"))
+    for mapping in MAPPED:
+        value = project.get(mapping.name, conf.UNSET)
+        if value is not conf.UNSET:
+            merged.take(mapping, value)
 
 
 def is_for_prefork(settings: Settings, celery: Any) -> bool:

@@ -25,6 +25,7 @@ from greenworker.cli.detach import (
 )
 from greenworker.cli.output import one_line, warn, warn_about_settings
 from greenworker.cli.process import Invocation, node_path, pid_file, prepare, set_up_logging
+from greenworker.cli.program_name import load_as_celery
 from greenworker.cli.project import app_name, load_project, log_own_info, needs_celery_variables, with_app_config_file
 from greenworker.cli.values import format_time
 from greenworker.errors import EXIT_OK, BrokerError, StateFolderError
@@ -122,7 +123,7 @@ def run(namespace: argparse.Namespace) -> int:
 
 
 def _load(name: str, settings: Settings, namespace: argparse.Namespace) -> App:
-    app = load_project(name, namespace.extra)
+    app = load_as_celery(settings, lambda: load_project(name, namespace.extra))
     app.use_settings(_for_beat(with_app_config_file(settings, app, namespace)))
     return app
 

@@ -16,6 +16,7 @@ from greenworker.cli.concurrency_check import check_auto_concurrency
 from greenworker.cli.django_project import uses_django_tasks
 from greenworker.cli.output import print_stderr, warn
 from greenworker.cli.pool_choice import NATIVE_POOL
+from greenworker.cli.program_name import load_as_celery
 from greenworker.cli.project import (
     default_queue_warnings,
     find_app_name,
@@ -95,7 +96,8 @@ def run(namespace: argparse.Namespace) -> int:
 
 def _import_as_worker(namespace: argparse.Namespace) -> App:
     """Import the app. Like a worker, give a Celery project the flags that variables such as CELERY_WORKER_POOL set."""
-    app = import_project(settings_from(namespace), namespace)
+    settings = settings_from(namespace)
+    app = load_as_celery(settings, lambda: import_project(settings, namespace))
     if app.settings.celery_pool is None:
         return app
     files = [word for file in config_files(namespace) for word in ("-C", file)]

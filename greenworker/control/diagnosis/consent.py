@@ -19,6 +19,7 @@ CHECK_OVERLAP = (
     "To check that, read its code with the full list in docs/explanation/isolation.md, and run its tests with pytest "
     "--watch-shared-state, or a worker with -I greenworker.watch.celery_worker"
 )
+REPEATABLE = "that the task is safe to run twice, because it runs again after a crash"
 SEPARATE = "that no task counts on sharing a global, a cache in memory or a lock with all other runs"
 CHECK_SEPARATE = "To check that, look for the globals that one task fills and another reads"
 WAITS_FOR_HOST = (

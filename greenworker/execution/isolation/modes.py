@@ -5,6 +5,7 @@ Rule: that follows from the configuration alone, and never changes while the wor
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from greenworker.app.app import App
@@ -12,6 +13,7 @@ from greenworker.app.limits import BUILTIN_PREFIX
 from greenworker.app.send.routes import find_pattern
 from greenworker.base.patterns import pattern_for
 from greenworker.settings.baseline import PREFORK, asks_for_process
+from greenworker.settings.model import Settings
 from greenworker.settings.named import GREEN, PROCESS, TaskPatternSettings
 
 MAP_TASKS = ("celery.map", "celery.starmap")  # ``chunks`` sends these too
@@ -33,17 +35,31 @@ RUNS_OTHER_TASKS = Mode(PROCESS, "it runs the code of other tasks, and some of t
 LIKE_OWN_TASKS = "so do all of the project's tasks"
 
 
+class Declared(NamedTuple):
+    """All that the modes follow from: the settings, and the ``isolation`` in the code of each task name, if any."""
+
+    settings: Settings
+    isolations: Mapping[str, str | None]
+
+    @classmethod
+    def by(cls, app: App) -> Declared:
+        own = {name: app.tasks[name].given.get("isolation") for name in app.tasks}
+        return cls(app.settings, dict.fromkeys(app.tasks.builtin) | own)
+
+
 class Modes:
     """The modes of an App's tasks. As a container, it has the task names that run in children."""
 
-    def __init__(self, app: App, *, may_fork: bool = True) -> None:
+    def __init__(self, source: App | Declared, *, may_fork: bool = True) -> None:
         """Without ``may_fork``, all tasks run in the worker."""
-        self._app = app
+        declared = source if isinstance(source, Declared) else Declared.by(source)
+        self._settings = declared.settings
+        self._isolations = declared.isolations
         self._may_fork = may_fork
-        self.default = self._resolve(None, app.settings.task.thread_safe)
-        own = {name: self._configured(name) for name in app.tasks if not name.startswith(BUILTIN_PREFIX)}
+        self.default = self._resolve(None, self._settings.task.thread_safe)
+        own = {name: self._configured(name) for name in self._isolations if not name.startswith(BUILTIN_PREFIX)}
         places = {mode.isolation for mode in own.values()} or {self.default.isolation}
-        built_in = [name for name in (*app.tasks, *app.tasks.builtin) if name not in own]
+        built_in = [name for name in self._isolations if name not in own]
         self.by_name = own | {name: self._built_in(name, places) for name in built_in}
         places |= {mode.isolation for mode in self.by_name.values()}
         self.has_children = PROCESS in places
@@ -58,15 +74,15 @@ class Modes:
 
     def _configured(self, name: str) -> Mode:
         section = self._section(name)
-        isolation = section.isolation or self._app.tasks[name].given.get("isolation")
+        isolation = section.isolation or self._isolations[name]
         if section.thread_safe is None:
-            return self._resolve(isolation, self._app.settings.task.thread_safe)
+            return self._resolve(isolation, self._settings.task.thread_safe)
         mode = self._resolve(isolation, section.thread_safe)
         return mode._replace(is_own=True) if mode == FOR_PREFORK else mode
 
     def _section(self, name: str) -> TaskPatternSettings:
         """A wildcard such as ``*`` is meant for the project's tasks, and does not vouch for the built-in ones."""
-        sections = self._app.settings.tasks
+        sections = self._settings.tasks
         pattern = find_pattern(sections, name)
         if pattern is None or (name.startswith(BUILTIN_PREFIX) and not pattern.startswith(BUILTIN_PREFIX)):
             return TaskPatternSettings()
@@ -74,7 +90,7 @@ class Modes:
 
     def _resolve(self, own: str | None, is_thread_safe: bool) -> Mode:
         """Return the mode of a task whose option or section has the isolation ``own``."""
-        settings = self._app.settings
+        settings = self._settings
         if not self._may_fork:
             return ONE_PROCESS
         if own is not None:

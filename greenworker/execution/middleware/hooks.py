@@ -2,10 +2,11 @@
 
 Rules:
 
-* An exception in a hook is logged, and does not change the outcome of the body.
+* An exception in a hook after the body is logged, and does not change the outcome of the body.
 * The task's time limits do not apply here. If the pool can interrupt jobs, a hook is interrupted after HOOK_TIMEOUT, or
   when the shutdown timeout passes.
-* If ``before_start`` times out, the task fails without running, since it may depend on the hook's unfinished work.
+* If ``before_start`` raises or times out, the body does not run, since it may depend on the hook's unfinished work.
+  The exception then counts as the body's.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from greenworker.app.task import Task
 from greenworker.base.clock import Timer
 from greenworker.errors import SoftTimeLimitExceeded, StopTask
 from greenworker.execution.coroutines import CoroutineRunner
+from greenworker.execution.executor import outcome_of
 from greenworker.execution.interruption import OvertimeError, TimedCalls, discard_pending_throws
 from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Retried, TimedOut
@@ -61,8 +63,11 @@ class HookRunner:
                     request.stopping = Failed(error, traceback_text(error, exc.__traceback__))
             except StopTask:
                 logger.warning("Task %s: its hook %s was interrupted: the worker is shutting down", request, name)
-            except BaseException:  # even SystemExit must not change the task's outcome
-                logger.exception("Task %s: its hook %s failed", request, name)
+            except BaseException as exc:  # even SystemExit must not end the slot
+                if name == "before_start" and request.stopping is None:
+                    request.stopping = outcome_of(exc, request)
+                else:
+                    logger.exception("Task %s: its hook %s failed", request, name)
 
     def _call(self, call: Callable[[], Any]) -> None:
         returned = call()

@@ -17,6 +17,7 @@ import _socket
 import atexit
 import json
 import logging
+import math
 import os
 import posix
 import signal
@@ -37,13 +38,13 @@ from greenworker.service.early_signals import SHUTDOWN_SIGNALS, forget_early_sig
 from greenworker.service.handover import process_exists
 from greenworker.service.ipc import (
     DECLINED,
-    TEMPLATE_EXIT_TIMEOUT,
     TEMPLATE_MESSAGE_BYTES,
     WORKER_TEMPLATE_VARIABLE,
     WorkerIdentity,
 )
 from greenworker.service.template_link import ParentDuties, TemplateLink
 from greenworker.settings.early import WORKER_IDENTITY_VARIABLE
+from greenworker.worker.process.last_threads import warn_of_last_threads
 
 logger = logging.getLogger(__name__)
 
@@ -76,7 +77,11 @@ class TemplateRequest:
 class Template:
     """Serves a request. ``duties`` are given for the template of a worker."""
 
-    def __init__(self, request: TemplateRequest, backend: Backend, duties: ParentDuties | None) -> None:
+    def __init__(
+        self, request: TemplateRequest, backend: Backend, duties: ParentDuties | None, exit_timeout: float
+    ) -> None:
+        """``exit_timeout`` is for the project's receivers, threads and exit handlers, after the last fork's exit."""
+        self._exit_timeout = exit_timeout
         self._control: _socket.socket | None = _socket.socket(fileno=request.descriptor)  # not green
         self._control.setblocking(True)
         self._predecessors = request.predecessors
@@ -105,9 +110,10 @@ class Template:
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, SHUTDOWN_SIGNALS)
                 return fork
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.alarm(TEMPLATE_EXIT_TIMEOUT)  # the project's receivers, threads and exit handlers may hang
+        signal.alarm(math.ceil(self._exit_timeout))
         if self._duties is not None and not self._predecessors:  # or it would undo the ``ready`` of those
             self._duties.shutdown()
+        warn_of_last_threads()
         sys.exit(0)
 
     def _serve_once(self) -> Fork | None:

@@ -9,11 +9,13 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
 
 from greenworker import chord
+from greenworker.app.remote.failed_tasks import find_failed
 from greenworker.cli.main import run
 from tests.support.celery_compat.celery_client import celery_client
 from tests.support.polling import wait_until
@@ -29,6 +31,7 @@ SECTIONS: dict[str, Any] = {
     "task green.*": {"thread_safe": "yes"},
     "task child.*": {"isolation": "process"},
     "task shop.secret": {"keep_failed": "no"},
+    "task child.late": {"isolation": "process", "keep_failed": "3d"},
 }
 KEPT = [f"{where}.{name}" for where in ("green", "child") for name in ("early", "late", "hooked", "retrying", "slow")]
 KEY = "a-key-of-at-least-thirty-two-characters"
@@ -129,6 +132,19 @@ def test_failures_and_timeouts_are_kept_and_succeed_when_retried(shop: Shop) -> 
     assert {last[name]["attempt"] for name in KEPT} == {0}
     assert last["green.early"]["pid"] != last["child.early"]["pid"]
     assert shop.kept() == []
+
+
+def test_hidden_arguments_are_kept_only_where_keep_failed_is_set(shop: Shop) -> None:
+    ids = {name: shop.scene.call(name, "card-4242", argsrepr="(<hidden>,)").id for name in ("green.late", "child.late")}
+    shop.wait_kept(2)
+    with ExitStack() as stack:
+        found = find_failed(shop.scene.client, ["celery"], stack)
+        assert {each.details.task for each in found if b"4242" in each.letter.envelope.body} == {"child.late"}
+    shop.broken.unlink()
+    _, output, errors = shop.failed("retry", "--all")
+    assert "1 failed task sent again" in output
+    assert "so the arguments were not kept; to keep them, set [task] keep_failed" in output + errors
+    shop.wait_result(ids["child.late"], "card-4242")
 
 
 def test_a_chain_continues_but_chords_and_revoked_and_expired_tasks_are_skipped(shop: Shop) -> None:

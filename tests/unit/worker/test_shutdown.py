@@ -11,7 +11,6 @@ import pytest
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.outcome import Requeued
 from greenworker.execution.request import Request, Stage
-from greenworker.settings.shutdown import ShutdownTimeouts
 from greenworker.worker import shutdown as module
 from greenworker.worker.process.signals import ShutdownMode
 from greenworker.worker.shutdown import HANG_TIMEOUT, Shutdown
@@ -23,7 +22,7 @@ WAIT = 10.0
 class ShutdownBench:
     """Acts as the consumer and the dispatcher, with a real ledger."""
 
-    def __init__(self, timeout: float, acked_timeout: float | None = None) -> None:
+    def __init__(self, timeout: float, *, waits_for_project: bool = False) -> None:
         self.calls: list[str] = []
         self.ledger = Ledger()
         self.source = None
@@ -38,7 +37,8 @@ class ShutdownBench:
             self,  # type: ignore[arg-type]
             self,  # type: ignore[arg-type]
             self.ledger,
-            timeouts=ShutdownTimeouts(timeout, timeout if acked_timeout is None else acked_timeout),
+            timeout=timeout,
+            waits_for_project=waits_for_project,
             exit_within=self.allowed.append,
             close_steps=self.close_steps,
         )
@@ -71,14 +71,14 @@ class ShutdownBench:
     def drain(self) -> None:
         pass
 
-    def requeue(self, *, acked: bool = True) -> int:
-        self.calls.append("put back" if acked else "put back those not acked")
+    def requeue(self) -> int:
+        self.calls.append("put back")
         running = len(self.ledger)
         self.on_put_back()
         return running
 
-    def abandon(self, *, acked: bool = True) -> int:
-        self.calls.append("abandon" if acked else "abandon those not acked")
+    def abandon(self) -> int:
+        self.calls.append("abandon")
         running = len(self.ledger)
         self.on_abandon()
         return running
@@ -133,51 +133,20 @@ def test_warm_shutdown_waits_for_messages_received_before_close() -> None:
     assert bench.wait() == ["close", "stop"]
 
 
-def test_tasks_that_would_be_lost_get_more_time(caplog: pytest.LogCaptureFixture) -> None:
-    bench = ShutdownBench(0.01, acked_timeout=3_600.0)
-    acked, other = bench.receive("acked"), bench.receive("other")
-    acked.stage = other.stage = Stage.RUNNING
-    acked.delivery.ack()
-    abandoned = threading.Event()
-    bench.on_put_back = lambda: bench.ledger.remove(other)
-    bench.on_abandon = abandoned.set
-    bench.shutdown.request(ShutdownMode.WARM)
-    assert bench.allowed == [3_600.0 + HANG_TIMEOUT]
-    assert "1 of them would be lost" in caplog.text
-    assert abandoned.wait(WAIT)
-    assert not bench.stopped.wait(0.05), "it stopped under the task that would be lost"
-    bench.ledger.remove(acked)
-    assert bench.wait() == ["close", "put back those not acked", "abandon those not acked", "stop"]
-
-
-def test_a_task_that_blocks_the_loop_expires_by_its_own_timeout() -> None:
+def test_a_task_that_blocks_the_loop_expires_with_the_timeout() -> None:
     """Only the guardian has received the signals: the shutdown's own thread never runs."""
-    bench = ShutdownBench(0.0, acked_timeout=3_600.0)
+    bench = ShutdownBench(3_600.0)
     shutdown, acked, other = bench.shutdown, bench.receive("acked"), bench.receive("other")
     acked.stage = other.stage = Stage.RUNNING
     acked.delivery.ack()
     assert [shutdown.expire(each) for each in (other, acked, None)] == [False, False, False]
     shutdown.start_deadline(ShutdownMode.WARM)
     assert shutdown.begun
-    assert [shutdown.expire(each) for each in (other, acked, None)] == [True, False, False]
-    assert (other.stopping, acked.stopping, shutdown.requeued) == (Requeued(), None, 1)
+    assert [shutdown.expire(each) for each in (other, acked, None)] == [False, False, False]
     shutdown.start_deadline(ShutdownMode.COLD)
     assert [shutdown.expire(each) for each in (other, acked, None)] == [True, True, True]
+    assert (other.stopping, acked.stopping, shutdown.requeued) == (Requeued(), Requeued(), 2)
     assert shutdown.summary() == "1 running task(s) requeued, and 1 lost because they were acked early"
-
-
-def test_a_cold_shutdown_does_not_wait_for_tasks_that_would_be_lost() -> None:
-    bench = ShutdownBench(0.01, acked_timeout=3_600.0)
-    request = bench.receive("acked")
-    request.stage = Stage.RUNNING
-    request.delivery.ack()
-    went_back = threading.Event()
-    bench.on_abandon = went_back.set
-    bench.shutdown.request(ShutdownMode.WARM)
-    assert went_back.wait(WAIT)
-    bench.on_put_back = lambda: bench.ledger.remove(request)
-    bench.shutdown.request(ShutdownMode.COLD)
-    assert bench.wait()[-2:] == ["put back", "stop"]
 
 
 @pytest.mark.parametrize("running", [True, False])
@@ -295,15 +264,36 @@ def test_an_unlimited_wait_lasts_while_a_task_runs_and_then_the_rest_has_a_deadl
     assert bench.allowed == [math.inf, 0.01 + HANG_TIMEOUT]
 
 
+def test_a_result_that_would_be_lost_is_awaited_for_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "IDLE_TIMEOUT", 0.01)
+    bench = ShutdownBench(math.inf)
+    request = bench.receive("acked")
+    request.stage = Stage.FINISHED
+    request.delivery.ack()
+    bench.shutdown.request(ShutdownMode.WARM)
+    assert not bench.stopped.wait(0.6), "it gave up a result that nothing would compute again"
+    bench.ledger.remove(request)
+    assert bench.wait() == ["close", "stop"]
+
+
+def test_a_celery_project_gets_no_further_deadline_unless_the_shutdown_is_cold() -> None:
+    bench = ShutdownBench(math.inf, waits_for_project=True)
+    bench.shutdown.request(ShutdownMode.WARM)
+    bench.wait()
+    assert (bench.allowed, bench.shutdown.is_patient) == ([math.inf], True)
+    bench.shutdown.request(ShutdownMode.COLD)
+    assert (bench.allowed[-1], bench.shutdown.is_patient) == (HANG_TIMEOUT, False)
+
+
 def test_a_limit_ends_a_wait_that_has_begun_without_one() -> None:
     bench = ShutdownBench(math.inf)
     bench.receive("one").stage = Stage.RUNNING
     bench.shutdown.request(ShutdownMode.WARM)
-    bench.shutdown.limit(ShutdownTimeouts(0.01, 0.01))
+    bench.shutdown.limit(0.01)
     assert "put back" in bench.wait()
 
 
 def test_a_limit_leaves_a_timeout_that_is_set() -> None:
     bench = ShutdownBench(30.0)
-    bench.shutdown.limit(ShutdownTimeouts(1.0, 1.0))
+    bench.shutdown.limit(1.0)
     assert bench.shutdown.start_deadline(ShutdownMode.WARM) == 30.0 + HANG_TIMEOUT

@@ -8,7 +8,7 @@ from functools import partial
 from itertools import count
 
 from greenworker.base.clock import TimerEntry
-from greenworker.execution.isolation.children.process import EXIT_TIMEOUT, KILL_DELAY, ChildProcess, ChildServices
+from greenworker.execution.isolation.children.process import KILL_DELAY, ChildProcess, ChildServices
 
 IDLE_TIMEOUT = 60.0  # seconds
 
@@ -53,7 +53,7 @@ class ChildPool:
             self._indexes.add(index)
         try:
             if (predecessor := self._stopping.get(index)) is not None:
-                predecessor.join(EXIT_TIMEOUT + KILL_DELAY)
+                predecessor.join(self._services.exit_timeout + KILL_DELAY)
             return ChildProcess(self._services, index)
         except BaseException:
             self._indexes.discard(index)
@@ -101,5 +101,5 @@ class ChildPool:
         while (child := self._take_idle()) is not None:
             self._retire(child)
         for thread in self._stopping.copy().values():
-            thread.join(EXIT_TIMEOUT)
+            thread.join(self._services.exit_timeout)
         self.server.stop()

@@ -49,7 +49,7 @@ logger = logging.getLogger(__name__)
 # All in seconds
 KILL_DELAY = 1.0
 JOB_TIMEOUT = 60.0  # for a child to read its job
-EXIT_TIMEOUT = 10.0  # for worker_process_shutdown
+EXIT_TIMEOUT = 10.0  # for worker_process_shutdown, except in a Celery project
 
 
 @record
@@ -62,6 +62,7 @@ class ChildServices:
     soft_limit_error: type[Exception]
     send_event: Callable[[str, Mapping[str, Any]], object]
     connect_child: Callable[[], socket.socket] | None = None  # to the limits of [host PATTERN]
+    exit_timeout: float = EXIT_TIMEOUT
 
 
 class ChildProcess:
@@ -264,7 +265,7 @@ class ChildProcess:
         """Let an idle child exit, and kill it if it does not. Idempotent."""
         with suppress(OSError, EOFError):  # it is gone, or takes too long
             self._jobs.shutdown(socket.SHUT_WR)
-            self._reports.settimeout(EXIT_TIMEOUT)
+            self._reports.settimeout(EXIT_TIMEOUT if self._stopped else self._services.exit_timeout)
             while True:
                 self._receiver.receive()
         # As in prefork, programs that a finished task has left running are none of the worker's business.
