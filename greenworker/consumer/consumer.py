@@ -34,7 +34,7 @@ from greenworker.broker.source import Source
 from greenworker.consumer.custom_consumers import CustomConsumers
 from greenworker.consumer.pacing import Pacing
 from greenworker.consumer.parts import WorkerParts
-from greenworker.consumer.queues import ConsumedQueues, Prefetch, bind_delays, needs_delays
+from greenworker.consumer.queues import ConsumedQueues, Prefetch, bind_delays, delayed_queues
 from greenworker.consumer.strategy import Intake
 from greenworker.control.cluster import Cluster
 from greenworker.control.node import Node
@@ -409,8 +409,7 @@ class Consumer:
             if queue.name not in self.queues.names:
                 self.queues.add(self.source, queue)
                 self.parts.queue_changes.record(queue.name, queue)
-            if needs_delays(self.parts.settings.broker.url[0], [queue]):
-                bind_delays(self.source)
+            bind_delays(self.source, delayed_queues(self.app, self.queues.specs))
         except Exception as exc:  # passed on through the future; the loop must also see a lost connection
             added.set_exception(exc)
             if isinstance(exc, ConnectionLostError):

@@ -26,20 +26,22 @@ started, because only then is it known whether there are such tasks.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import logging
 import math
 import sys
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 
+from greenworker.app.app import App
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import driver_class_for
 from greenworker.broker.source import AMPLE_BYTES, Source
-from greenworker.errors import BrokerError, GreenworkerError
+from greenworker.errors import BrokerError, GreenworkerError, SettingsError
 from greenworker.execution.state_table import StateTable
 from greenworker.pool.base import Pool
 from greenworker.protocol.control_state import QUEUE, now
@@ -322,22 +324,33 @@ def headroom_for(deferred: int, headroom: int, limit: int) -> int:
     return headroom
 
 
-def needs_delays(broker_url: str, queues: Iterable[QueueSpec]) -> bool:
-    """Return whether any of ``queues`` receives ETA messages through the delay exchanges.
+def delayed_queues(app: App, consumed: Collection[QueueSpec]) -> list[QueueSpec]:
+    """Return the queues that a worker of ``app`` must bind to the delay exchanges (``broker/amqp/delays``).
 
-    On RabbitMQ, Celery 5.5 and later send such tasks to a set of delay exchanges (``broker/amqp/delays``) and rely on
-    the worker to declare them and bind its quorum queues.
+    Once a project on RabbitMQ has a quorum queue, Celery's clients send the ETA tasks of all its queues there, unless
+    the queue's exchange is direct. RabbitMQ drops those whose queue no worker has bound when they are due.
     """
-    return driver_class_for(broker_url).has_delay_exchanges and any(queue.type == "quorum" for queue in queues)
+    if not driver_class_for(app.settings.broker.url[0]).has_delay_exchanges:
+        return []
+    others = []
+    for name in sorted(set(app.known_queues()) - {queue.name for queue in consumed}):
+        with contextlib.suppress(SettingsError):  # the project may not create this queue, so no client can send to it
+            others.append(app.queue_spec(name))
+    if not any(queue.type == "quorum" for queue in (*consumed, *others)):
+        return []
+    indirect = [queue for queue in others if any(binding.exchange_type != "direct" for binding in queue.bindings)]
+    return [*consumed, *indirect]
 
 
-def bind_delays(source: Source | None) -> None:
-    """Declare the delay exchanges and bind all consumed queues to the last one. Raises ConnectionLostError."""
+def bind_delays(source: Source | None, queues: Sequence[QueueSpec]) -> None:
+    """Declare the delay exchanges and bind ``queues`` to the last one. Raises ConnectionLostError."""
+    if not queues:
+        return
     from greenworker.broker.amqp.source import AmqpSource
 
     assert isinstance(source, AmqpSource)
     try:
-        source.bind_delays()
+        source.bind_delays(queues)
     except ConnectionLostError:
         raise
     except BrokerError as exc:

@@ -14,7 +14,7 @@ from greenworker.app.services import connection_options
 from greenworker.base.clock import LogThrottle, backoff
 from greenworker.bootsteps import ConsumerStep
 from greenworker.broker.connection import ConnectionLostError, LoginRefusedError
-from greenworker.broker.drivers import make_source
+from greenworker.broker.drivers import driver_class_for, make_source
 from greenworker.broker.listener import Subscription
 from greenworker.broker.source import Source, SourceOptions
 from greenworker.consumer.actor import Agent
@@ -23,7 +23,7 @@ from greenworker.consumer.control import ControlStep
 from greenworker.consumer.handlers import make_strategy
 from greenworker.consumer.heart import Heart
 from greenworker.consumer.mingle import Mingle
-from greenworker.consumer.queues import bind_delays, needs_delays
+from greenworker.consumer.queues import bind_delays, delayed_queues
 from greenworker.errors import BrokerError, StateFolderError
 from greenworker.settings.secrets import mask_url
 
@@ -175,16 +175,16 @@ class Tasks(ConsumerStep[Consumer]):
 
 
 class DelayedDelivery(ConsumerStep[Consumer]):
-    """Binds quorum queues to the delay exchanges, so that they receive ETA tasks from Celery clients."""
+    """Binds the app's queues to the delay exchanges, so that they receive ETA tasks from Celery clients."""
 
     name: ClassVar[str] = "delayed_delivery"
-    requires: ClassVar[tuple[str, ...]] = ("tasks",)
+    requires: ClassVar[tuple[str, ...]] = ("connection",)
 
     def include_if(self, consumer: Consumer) -> bool:
-        return needs_delays(consumer.parts.settings.broker.url[0], consumer.parts.queues.values())
+        return driver_class_for(consumer.parts.settings.broker.url[0]).has_delay_exchanges
 
     def start(self, consumer: Consumer) -> None:
-        bind_delays(consumer.source)
+        bind_delays(consumer.source, delayed_queues(consumer.app, consumer.queues.specs))
 
 
 class Gossip(ConsumerStep[Consumer]):
@@ -258,4 +258,5 @@ def receive(consumer: Consumer) -> None:
 # ControlStep precedes Tasks because a node must not consume if another node has its name. Revokes comes between the two
 # so that no revoke is missed: those broadcast before this node was listening are in the store. Mingle waits for the
 # revokes that only other nodes know of, because Celery clients store nothing; its request went out with ControlStep.
-STEPS = (ConnectionStep, ControlStep, Revokes, EventsStep, Mingle, Tasks, DelayedDelivery, Gossip, Heart, Agent, Evloop)
+# DelayedDelivery precedes Celery's worker_ready, which is sent just before Tasks and whose receivers may delay a task.
+STEPS = (ConnectionStep, ControlStep, Revokes, EventsStep, Mingle, DelayedDelivery, Tasks, Gossip, Heart, Agent, Evloop)

@@ -39,7 +39,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from amqp.exceptions import ChannelError
+from amqp.exceptions import ChannelError, NotFound
 
 from greenworker.base.clock import backoff
 from greenworker.broker.amqp.channel import ConsumeRefusedError, ReceiverState, SideChannel, TaskChannel
@@ -201,19 +201,29 @@ class Consumption:
             self._side_channel = SideChannel(self.receiver)
         return self._side_channel.fetch(queue, count, origin, self._on_delivery)
 
-    def bind_delays(self) -> None:
-        """Bind every queue to Celery's delay exchanges. Unavailable queues are bound when they return.
+    def bind_delays(self, queues: Sequence[QueueSpec]) -> None:
+        """Bind ``queues`` to Celery's delay exchanges, and from now on each queue that is consumed.
 
-        Raise BrokerError if the broker refuses.
+        A missing one is declared, because a client that delays a message does not declare its destination. Raise
+        BrokerError if the broker refuses any, after binding the others.
         """
+        self._binds_delays = True
+        topology = DelayTopology(self._connection)
+        refusals = []
+        for queue in queues:
+            try:
+                self._bind_or_declare(topology, queue)
+            except (ChannelError, MissingQueueError) as exc:
+                refusals.append(f"queue {queue.name} ({exc})")
+        if refusals:
+            raise BrokerError(f"the delay exchanges for {', '.join(refusals)}")
+
+    def _bind_or_declare(self, topology: DelayTopology, queue: QueueSpec) -> None:
         try:
-            topology = DelayTopology(self._connection)
-            for name, queue in self._queues.items():
-                if name not in self._unavailable:
-                    topology.bind(queue)
-            self._binds_delays = True
-        except ChannelError as exc:
-            raise BrokerError(f"the delay exchanges: {exc}") from exc
+            topology.bind(queue)
+        except NotFound:
+            declare(self._connection, queue)
+            topology.bind(queue)
 
     def _on_consumer_cancelled(self, name: str) -> None:
         """Schedule a retry of a queue whose consumer the broker has cancelled."""
@@ -268,13 +278,11 @@ class Consumption:
         Delayed messages for these queues would otherwise be lost.
         """
         topology = DelayTopology(self._connection)
-        if self._binds_delays:
+        if self._binds_delays or topology.exists():
             for queue in queues:
-                topology.bind(queue)
-        elif topology.exists():
-            for queue in queues:
-                with contextlib.suppress(ChannelError):  # without permission, no delayed messages are meant for us
-                    topology.bind(QueueSpec(queue.name))
+                # ``bind_delays`` reports a refusal. Otherwise no delayed messages are meant for this user.
+                with contextlib.suppress(ChannelError):
+                    topology.bind(queue if self._binds_delays else QueueSpec(queue.name))
 
     # --- prefetch ---------------------------------------------------------------------------------------------------
 

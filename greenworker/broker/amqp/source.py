@@ -129,13 +129,13 @@ class AmqpSource(Source):
     def decode(self, *raw: Any) -> Envelope:
         return AmqpRawMessage(self._consumption.receiver.decode, *raw).read()
 
-    def bind_delays(self) -> None:
-        """Bind the consumed queues to Celery's delay exchanges, so that clients' delayed messages reach them.
+    def bind_delays(self, queues: Sequence[QueueSpec]) -> None:
+        """Bind ``queues`` to Celery's delay exchanges, so that clients' delayed messages reach them.
 
         Raise BrokerError if the broker refuses.
         """
         with self._detect_loss():
-            self._consumption.bind_delays()
+            self._consumption.bind_delays(queues)
 
     def cancel_queue(self, name: str) -> None:
         with self._detect_loss():

@@ -7,7 +7,9 @@ from datetime import UTC, datetime, timedelta
 import kombu
 import pytest
 
-from tests.support.scene import OpenScene
+from tests.support.polling import wait_until
+from tests.support.projects.sites import celery_site_worker, site_worker
+from tests.support.scene import OpenScene, amqp_channel
 
 
 @pytest.mark.parametrize(
@@ -30,3 +32,25 @@ def test_eta_on_quorum_queue_is_honored(exchange_type: str, routing_key: str, op
         assert datetime.now(UTC) >= due
         assert worker.stop() == 0
     assert len(scene.notes(delayed)) == 1
+
+
+@pytest.mark.parametrize(
+    "runner",
+    ["greenworker", *(pytest.param(each, marks=pytest.mark.full) for each in ("several processes", "celery"))],
+)
+@pytest.mark.parametrize(("consumed", "other"), [("safe", "plain"), ("plain", "safe")])
+def test_a_countdown_from_worker_ready_reaches_every_queue_of_a_project_with_a_quorum_queue(
+    runner: str, consumed: str, other: str, open_scene: OpenScene
+) -> None:
+    scene = open_scene("rabbitmq")
+    make = celery_site_worker if runner == "celery" else site_worker
+    flags = ["--processes", "2"] if runner == "several processes" else []
+    if runner == "celery":  # it binds only the queues that exist
+        with make(scene, "-Q", other, HAS_QUORUM_QUEUE="yes"):
+            pass
+
+    with make(scene, "-Q", consumed, *flags, HAS_QUORUM_QUEUE="yes", SEND_AT_START="safe plain"):
+        wait_until(scene.journal.lines, what="the task for the consumed queue")
+        with amqp_channel(scene.url) as channel:
+            wait_until(lambda: channel.queue_declare(other, passive=True).message_count == 1, what="the other task")
+    assert [line["label"] for line in scene.journal.lines()] == [f"at start to {consumed}"]

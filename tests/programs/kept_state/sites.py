@@ -5,12 +5,26 @@ import os
 import time
 from pathlib import Path
 
-from celery import Celery
+from celery import Celery, signals
+from kombu import Exchange, Queue
 
 from tests.support.journal import note
 
 app = Celery("config", broker=os.environ["BROKER"])
 app.conf.update(json.loads(os.environ.get("SETTINGS", "{}")))
+if os.environ.get("HAS_QUORUM_QUEUE"):
+    exchange = Exchange("sites", type="topic")
+    app.conf.task_queues = [
+        Queue("safe", exchange, routing_key="sites.safe.key", queue_arguments={"x-queue-type": "quorum"}),
+        Queue("plain", exchange, routing_key="sites.plain.key"),
+    ]
+    app.conf.task_default_queue = "safe"
+
+
+@signals.worker_ready.connect
+def send_at_start(**kwargs):
+    for queue in os.environ.get("SEND_AT_START", "").split():
+        mark.apply_async([f"at start to {queue}"], queue=queue, countdown=1)
 
 
 @app.task(name="sites.mark", bind=True)

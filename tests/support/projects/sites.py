@@ -18,6 +18,7 @@ def site_worker(
     scene: Scene,
     *arguments: str,
     name: str = "worker",
+    named: bool = True,
     release: str = "",
     settings: Mapping[str, Any] | None = None,
     **environ: str,
@@ -27,7 +28,8 @@ def site_worker(
         folders = released(release, scene.folder), scene.folder, REPOSITORY
         environ["PYTHONPATH"] = os.pathsep.join(map(str, folders))
     environ = _install(scene, settings, environ)
-    return Worker(scene.folder, app="sites:app", arguments=["-l", "INFO", *arguments], environ=environ, name=name)
+    flags = ["-l", "INFO", *arguments]
+    return Worker(scene.folder, app="sites:app", arguments=flags, environ=environ, name=name, named=named)
 
 
 def celery_site_worker(
