@@ -109,7 +109,7 @@ class NodeNameGuard:
 
     def _ask(self, connection: Any, command: str, timeout: float) -> Any:
         """Return the reply of the node with this name, or None if there is none."""
-        # With a destination, nodes that only have this name as their alias would reply too.
+        # With a destination, a node of release 0.12.0 would also reply to celery@HOST, which is not its name.
         broadcast = Broadcast(command, pattern=glob.escape(self._hostname), matcher="glob")
         replies = list(ask(connection, broadcast, timeout=timeout, limit=1, accept=self._accept))
         return replies[0].get(self._hostname) if replies else None

@@ -104,28 +104,15 @@ class Mailbox:
 
     def _addressed_as(self, command: Command) -> str | None:
         """Return the name under which this node replies to ``command``, or None if the command is for other nodes."""
-        node = self._node
-        if is_for(node.hostname, command):
-            return node.hostname
-        alias = node.app.node_alias
-        handler = self._commands.get(command.method)
-        has_alias = alias and not node.replaced and alias not in node.cluster.members.names
-        if not has_alias or handler is None or handler.internal:
-            return None
-        if node.settings.origin("worker", "name").is_default:  # a shutdown may be meant for this host's Celery worker
-            is_addressed = handler.group == "inspect" and alias in (command.destination or ())
-        else:
-            is_addressed = is_for(alias, command)
-        return alias if is_addressed else None
+        name = self._node.hostname
+        return name if is_for(name, command) else None
 
     def _is_for_predecessor(self, command: Command) -> bool:
         """Return whether this process is on standby for a node that ``command`` changes. Only that one replies."""
         handover, handler = self._node.handover, self._commands.get(command.method)
         if not (handover.is_standby and handover.name) or handler is None or handler.group != "control":
             return False
-        is_named = not self._node.settings.origin("worker", "name").is_default
-        names = [handover.name, self._node.app.node_alias if is_named else ""]
-        return any(is_for(name, command) for name in names if name)
+        return is_for(handover.name, command)
 
     def stop(self) -> None:
         """Wait briefly for running commands, so that the sender of a shutdown command still gets its reply."""

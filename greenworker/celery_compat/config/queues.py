@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -50,25 +50,18 @@ def with_queues(settings: Settings, celery: Any) -> Settings:
     return replace(settings, worker=replace(worker, queues=names))
 
 
-def with_node_name(settings: Settings, celery: Any, name: str) -> Settings:
-    """Return the result of ``with_queues`` for another node name, with that node's own direct queue."""
-    names = settings.worker.queues
-    if celery.conf.worker_direct:
-        old, new = (worker_direct(node_name(each, socket.gethostname())) for each in (settings.worker.name, name))
-        celery.amqp.queues.deselect([old.name])
-        celery.amqp.queues.select_add(new)
-        names = tuple(new.name if each == old.name else each for each in names)
-    return replace(settings, worker=replace(settings.worker, name=name, queues=names))
-
-
-def with_alias(settings: Settings, celery: Any, alias: str) -> Settings:
-    """Add the direct queue of the name that Celery's worker would have, if the node has another."""
-    if not (alias and celery.conf.worker_direct):
+def with_direct_queues(settings: Settings, celery: Any, nodes: Iterable[str], dropped: Iterable[str] = ()) -> Settings:
+    """Return ``settings`` with the ``worker_direct`` queues of ``nodes``, and without those of ``dropped``."""
+    if not celery.conf.worker_direct:
         return settings
-    queue = worker_direct(alias)
-    celery.amqp.queues.select_add(queue)
-    names = tuple(dict.fromkeys((*settings.worker.queues, queue.name)))
-    return replace(settings, worker=replace(settings.worker, queues=names))
+    dropped_queues = [worker_direct(node).name for node in dropped]
+    celery.amqp.queues.deselect(dropped_queues)
+    names = [name for name in settings.worker.queues if name not in dropped_queues]
+    for node in nodes:
+        queue = worker_direct(node)
+        celery.amqp.queues.select_add(queue)
+        names.append(queue.name)
+    return replace(settings, worker=replace(settings.worker, queues=tuple(dict.fromkeys(names))))
 
 
 def project_queues(celery: Any) -> Iterator[object]:

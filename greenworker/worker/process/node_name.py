@@ -9,6 +9,8 @@ The first is ``greenworker@HOST``, the next ``greenworker-2@HOST``. An instance 
   of them has the name (consumer/control.py), this worker restarts with the next one.
 * Names that have state in the directory are preferred, and a worker that has to change its name moves its state along.
   The next start therefore picks the same name straight away.
+* A Celery project's node has the name that Celery would give it, unless that is taken. It still claims its *own name*
+  by the rules above, and keeps its state there. So no start, under either name and of any release, has to move it.
 """
 
 from __future__ import annotations
@@ -19,15 +21,18 @@ import os
 import random
 import socket
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import replace
+from dataclasses import field, replace
 from itertools import chain
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-from greenworker.base.node_names import celery_node_name, node_name
+from greenworker.base.node_names import node_name
+from greenworker.base.records import record
 from greenworker.consumer.control import NameTakenError
 from greenworker.errors import StateFolderError
+from greenworker.service.handover import Handover
 from greenworker.settings import Settings
+from greenworker.settings.celery_name import name_in_celery
 from greenworker.settings.state import state_directory
 from greenworker.settings.state_files import create_files
 from greenworker.settings.table import INSTANCE_VARIABLE
@@ -36,92 +41,149 @@ from greenworker.worker.state_db import STATE_FILE, state_file
 logger = logging.getLogger(__name__)
 
 NAME_VARIABLE = "_GREENWORKER_NAME"  # environment variable passed across exec: pid, lock, conflicts, name
+TAKEN_VARIABLE = "_GREENWORKER_NAME_TAKEN"  # likewise: the pid of a process that has found Celery's name taken
 DEFAULT_NAME = "greenworker"
 MAX_NUMBER = 1_000  # automatically named workers per state directory
 MAX_CONFLICTS = 12  # consecutive name conflicts on the broker before giving up
 
 
+@record
 class NodeName:
     """This process's node name, which it holds until it exits."""
 
-    def __init__(self, name: str, *, settings: Settings, lock: int | None = None, conflicts: int | None = None) -> None:
-        """``lock`` is the descriptor that locks the name, if locking was possible.
-
-        ``conflicts`` counts the names that the broker has refused. It is None for a configured name, which never
-        changes.
-        """
-        self.name = name
-        self._settings = settings
-        self._lock = lock
-        self._conflicts = conflicts
+    own_name: str
+    given_settings: Settings = field(repr=False)
+    lock: int | None = None  # the descriptor that locks the own name, if locking was possible
+    conflicts: int | None = None  # how many own names the broker has refused; None if the name is configured
+    celery_name: str = ""  # its name in a Celery project, if that is another one
+    is_taken: bool = False  # whether another node had ``celery_name`` when this worker was started
+    is_celery: bool = False
 
     @classmethod
     def choose(
-        cls, settings: Settings, environ: Mapping[str, str], *, numbered: bool = False, inherited: str = ""
+        cls, settings: Settings, environ: Mapping[str, str], *, numbered: bool = False, handover: Handover | None = None
     ) -> NodeName:
         """Return the configured name, or else one that no other worker on this host appears to have.
 
-        With ``numbered``, several workers share the configured name, and all but the first append a number.
-        ``inherited`` is the name of the process that this one replaces, which it keeps if the settings still allow it.
+        With ``numbered``, several workers share the configured name, and all but the first append a number. The process
+        keeps the name of the predecessors in ``handover``, if the settings still allow it.
         """
+        handover = handover or Handover({})
+        chosen = cls._claim(settings, environ, numbered, handover)
+        is_taken = environ.get(TAKEN_VARIABLE) == str(os.getpid()) or handover.name == chosen.own_name
+        name = name_in_celery(settings, environ)
+        if name and numbered:
+            name = _with_number_of(chosen.own_name, name, settings)
+        return replace(chosen, celery_name=name, is_taken=is_taken)
+
+    @classmethod
+    def _claim(cls, settings: Settings, environ: Mapping[str, str], numbered: bool, handover: Handover) -> NodeName:
         given = not settings.origin("worker", "name").is_default
         if given and not numbered:
-            return cls(node_name(settings.worker.name, socket.gethostname()), settings=settings)
+            return cls(node_name(settings.worker.name, socket.gethostname()), settings)
         pid, lock, conflicts, name = environ.get(NAME_VARIABLE, "0 -1 0 -").split(" ", 3)
         if int(pid) == os.getpid():  # otherwise this worker was started by a task and merely inherited the variable
             if int(lock) >= 0:
                 os.set_inheritable(int(lock), False)
-            return cls(name, settings=settings, lock=int(lock) if int(lock) >= 0 else None, conflicts=int(conflicts))
+            return cls(name, settings, lock=int(lock) if int(lock) >= 0 else None, conflicts=int(conflicts))
         directory = state_directory(settings, environ)
         names = list(_names(settings, directory, environ))
-        names = [inherited] if inherited in names else names
-        free = next(_lock_free_names(directory, names, inherited), (names[0], None))
-        return cls(free[0], settings=settings, lock=free[1], conflicts=0)
+        inherited = handover.name
+        if inherited not in names:  # it may be Celery's name, which does not tell the own one
+            inherited = _name_held_by(handover.predecessors, directory, names)
+        if inherited:
+            names = [inherited]
+        name, descriptor = next(_lock_free_names(directory, names, inherited), (names[0], None))
+        if descriptor is not None:
+            _record_holders(descriptor, [*handover.predecessors, os.getpid()])
+        return cls(name, settings, lock=descriptor, conflicts=0)
+
+    def for_project(self, *, is_celery: bool) -> NodeName:
+        """Return the name for a Celery project, or for another kind."""
+        return replace(self, is_celery=is_celery)
+
+    @property
+    def name(self) -> str:
+        """The name under which the cluster knows the node."""
+        if self.is_celery and self.celery_name and not self.is_taken:
+            return self.celery_name
+        return self.own_name
 
     @property
     def settings(self) -> Settings:
         """The settings with this name filled in, escaped because the setting is a template."""
-        return replace(self._settings, worker=replace(self._settings.worker, name=self.name.replace("%", "%%")))
-
-    @property
-    def alias(self) -> str:
-        """The name that Celery makes of the configured one, if that differs. Otherwise empty."""
-        template = self._settings.worker.name
-        alias = celery_node_name(template, socket.gethostname())
-        return "" if alias == node_name(template, socket.gethostname()) else alias
-
-    @property
-    def lock(self) -> int | None:
-        """The descriptor that locks the name, if any."""
-        return self._lock
+        given = self.given_settings
+        return replace(given, worker=replace(given.worker, name=self.name.replace("%", "%%")))
 
     def exec_environ(self) -> dict[str, str]:
         """Return the environment variables that preserve the name and its lock across an exec."""
-        if self._conflicts is None:
-            return {}
-        if self._lock is not None:
-            os.set_inheritable(self._lock, True)
-        lock = -1 if self._lock is None else self._lock
-        return {NAME_VARIABLE: f"{os.getpid()} {lock} {self._conflicts} {self.name}"}
+        environ = {TAKEN_VARIABLE: str(os.getpid())} if self.is_taken else {}
+        if self.conflicts is None:
+            return environ
+        if self.lock is not None:
+            os.set_inheritable(self.lock, True)
+        lock = -1 if self.lock is None else self.lock
+        return {**environ, NAME_VARIABLE: f"{os.getpid()} {lock} {self.conflicts} {self.own_name}"}
 
     def after_conflict(self, conflict: NameTakenError, environ: Mapping[str, str]) -> NodeName:
         """Return another name, because the broker refused this one. Call after the worker's state file is closed.
 
         Raise ``conflict`` if the name was configured, or if there have been too many conflicts.
         """
-        if self._conflicts is None or self._conflicts >= MAX_CONFLICTS:
+        if self.name != self.own_name:
+            logger.warning(
+                "%s. This worker is called %s until it is started again, and ignores commands for %s",
+                conflict.reason,
+                self.own_name,
+                self.name,
+            )
+            return replace(self, is_taken=True)
+        if self.conflicts is None or self.conflicts >= MAX_CONFLICTS:
             raise conflict
-        directory = state_directory(self._settings, environ)
-        names = _names(self._settings, directory, environ)
+        directory = state_directory(self.given_settings, environ)
+        names = _names(self.given_settings, directory, environ)
         free = [name for name in names if name != self.name and name not in conflict.nodes]
         # Workers that start together would keep colliding, so each retry picks at random from a larger set.
-        first = free[: 2 ** min(self._conflicts, 6)]
+        first = free[: 2 ** min(self.conflicts, 6)]
         random.shuffle(first)
         name, lock = next(_lock_free_names(directory, [*first, *free]), (first[0], None))
-        if self._lock is not None and lock is not None:
+        if lock is not None:
+            _record_holders(lock, [os.getpid()])
+        if self.lock is not None and lock is not None:
             _move_state(state_file(directory, self.name), state_file(directory, name))
         logger.warning("%s. This worker has no configured name, so it continues as %s", conflict.reason, name)
-        return NodeName(name, settings=self._settings, lock=lock, conflicts=self._conflicts + 1)
+        return replace(self, own_name=name, lock=lock, conflicts=self.conflicts + 1)
+
+
+def _with_number_of(own_name: str, celery_name: str, settings: Settings) -> str:
+    """Return ``celery-2@HOST`` for ``greenworker-2@HOST``."""
+    first_name = node_name(settings.worker.name, socket.gethostname()).partition("@")[0]
+    number = own_name.partition("@")[0].removeprefix(first_name)
+    return celery_name.replace("@", f"{number}@", 1)
+
+
+def _lock_file(directory: Path, name: str) -> Path:
+    return directory / f"{quote(name, safe='@')}.lock"
+
+
+def _record_holders(descriptor: int, pids: Collection[int]) -> None:
+    """Write into a lock file which processes hold it, for ``_name_held_by``."""
+    try:
+        os.ftruncate(descriptor, os.pwrite(descriptor, " ".join(map(str, pids)).encode(), 0))
+    except OSError as exc:
+        logger.warning("Cannot write to the node name's lock file, so a reload may lose the node's state: %s", exc)
+
+
+def _name_held_by(pids: Collection[int], directory: Path, names: Collection[str]) -> str:
+    """Return the name that one of these processes has claimed, or ""."""
+    for name in names if pids else ():
+        try:
+            holders = _lock_file(directory, name).read_bytes().split()
+        except OSError:  # nobody has claimed it, or another user has
+            continue
+        if any(b"%d" % pid in holders for pid in pids):
+            return name
+    return ""
 
 
 def _names(settings: Settings, directory: Path, environ: Mapping[str, str]) -> Iterator[str]:
@@ -154,7 +216,7 @@ def _with_state(directory: Path) -> Collection[str]:
 def _lock_free_names(directory: Path, names: Collection[str], inherited: str = "") -> Iterator[tuple[str, int]]:
     """Lock and yield each free name with its descriptor. Stop early if the directory does not support locks."""
     for name in names:
-        path = directory / f"{quote(name, safe='@')}.lock"
+        path = _lock_file(directory, name)
         try:
             create_files(path, STATE_FILE, None)
         except StateFolderError:

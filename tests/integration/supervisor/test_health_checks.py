@@ -28,7 +28,7 @@ from tests.support.worker import Worker, environment
 
 PROJECT = load_program("health_checks/project")
 HOST = socket.gethostname()
-OWN_NAME, CELERY_NAME = f"greenworker@{HOST}", f"celery@{HOST}"
+CELERY_NAME = f"celery@{HOST}"
 SERIALIZERS = ("pickle", "own", "msgpack", "yaml")  # not JSON
 ENVIRON = {"SERIALIZERS": " ".join(SERIALIZERS)}
 TIMEOUT = 20.0
@@ -57,12 +57,6 @@ def test_celery_inspect_ping_probe_passes(worker: Worker) -> None:
     assert (probe.returncode, f"{CELERY_NAME}: OK" in probe.stdout) == (0, True), probe
 
 
-def test_celery_node_name_accepts_only_read_only_commands(worker: Worker, redis_module_url: str) -> None:
-    with client(redis_module_url) as app:
-        app.control.cancel_consumer("celery", destination=[CELERY_NAME])
-        queues = app.control.inspect([CELERY_NAME], timeout=TIMEOUT).active_queues()  # commands run in order
-        assert [queue["name"] for queue in queues[CELERY_NAME]] == ["celery"]
-        assert app.control.ping(timeout=TIMEOUT, limit=1) == [{OWN_NAME: {"ok": "pong"}}]
 
 
 @pytest.mark.parametrize("serializer", SERIALIZERS)
@@ -70,15 +64,15 @@ def test_replies_use_serializer_of_command(worker: Worker, redis_module_url: str
     names = {command.name for command in inspect_commands.commands} - {"query_task", "objgraph", "hello"}
     with client(redis_module_url, serializer) as app:
         for name in sorted(names):
-            (reply,) = app.control.broadcast(name, destination=[OWN_NAME], reply=True, timeout=TIMEOUT)
+            (reply,) = app.control.broadcast(name, destination=[CELERY_NAME], reply=True, timeout=TIMEOUT)
             assert "cannot be encoded" not in str(reply), name
             assert not any(str(text).startswith("greenworker.") for _, text, _ in genops(pickle.dumps(reply))), name
 
 
 @pytest.mark.full
 def test_cli_commands_use_accepted_serializer(worker: Worker) -> None:
-    ping = run_module(worker, "greenworker", "inspect", "ping", "-A", "project", "-d", OWN_NAME, "--timeout", "20")
-    assert (ping.returncode, OWN_NAME in ping.stdout) == (0, True), ping
+    ping = run_module(worker, "greenworker", "inspect", "ping", "-A", "project", "-d", CELERY_NAME, "--timeout", "20")
+    assert (ping.returncode, CELERY_NAME in ping.stdout) == (0, True), ping
 
 
 @pytest.mark.full
@@ -116,11 +110,3 @@ def test_kubernetes_service_variables_are_not_read_as_settings(service: str, tmp
         load_settings(environ={**environ, f"{service}_PORT": "9270"})
 
 
-@pytest.mark.full
-def test_a_name_without_a_host_takes_commands_under_celerys_name(tmp_path: Path, redis_url: str) -> None:
-    files = {"project.py": fill(PROJECT, url=redis_url)}
-    worker = Worker(tmp_path, app="project", files=files, environ=ENVIRON, named=False, arguments=["-n", "reports"])
-    with worker, client(redis_url) as app:
-        app.control.add_consumer("more", destination=["celery@reports"], reply=True, timeout=TIMEOUT)
-        queues = app.control.inspect(["celery@reports"], timeout=TIMEOUT).active_queues()
-        assert {queue["name"] for queue in queues["celery@reports"]} == {"celery", "more"}

@@ -32,7 +32,7 @@ def test_each_worker_has_its_own_queues_flags_and_signals_from_one_import(servic
         sleeps = [service.send("sleep", queue, 1.5) for queue in ("celery", "export")]
         assert [each.get(TIMEOUT) for each in sleeps] == ["slept", "limited"]
         wait_until(lambda: service.events("tick"), TIMEOUT)
-        assert len(service.scene.celery.control.ping([f"celery@{socket.gethostname()}"], timeout=TIMEOUT)) >= 1
+        assert len(service.scene.celery.control.ping([f"ledger@{socket.gethostname()}"], timeout=TIMEOUT)) == 1
         assert 'greenworker_worker_slots{worker="ledger"} 1.0' in get(port, "/metrics")[1]
         for queue in "celery", "ledger", "export":
             wait_until(lambda queue=queue: f'queue_messages{{queue="{queue}"}}' in get(port, "/metrics")[1], TIMEOUT)

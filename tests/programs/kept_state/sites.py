@@ -40,3 +40,11 @@ def long(self, blocks=False):
         if not blocks:
             time.sleep(0.05)
     note(id=self.request.id, event="end")
+
+
+@app.task(name="sites.long_early", bind=True)
+def long_early(self):
+    """Like ``long``, with an early ack."""
+    note(id=self.request.id, event="begin")
+    while not Path("enough").exists():
+        time.sleep(0.05)

@@ -33,13 +33,19 @@ def site_worker(
 
 
 def celery_site_worker(
-    scene: Scene, *arguments: str, name: str = "celery", settings: Mapping[str, Any] | None = None, **environ: str
+    scene: Scene,
+    *arguments: str,
+    name: str = "celery",
+    named: bool = True,
+    settings: Mapping[str, Any] | None = None,
+    **environ: str,
 ) -> CeleryWorker:
     """Like ``site_worker``, for Celery's own worker."""
     folder = scene.folder / name
     folder.mkdir(exist_ok=True)
     environ["PYTHONPATH"] = os.pathsep.join(map(str, (scene.folder, REPOSITORY)))
-    return CeleryWorker(folder, "sites:app", _install(scene, settings, environ), ["-n", f"{name}@lab", *arguments])
+    naming = ["-n", f"{name}@lab"] if named else []
+    return CeleryWorker(folder, "sites:app", _install(scene, settings, environ), [*naming, *arguments])
 
 
 def _install(scene: Scene, settings: Mapping[str, Any] | None, environ: Mapping[str, str]) -> dict[str, str]:

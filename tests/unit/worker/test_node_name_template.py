@@ -23,6 +23,6 @@ def test_a_chosen_name_is_not_expanded_twice() -> None:
 
 
 @pytest.mark.parametrize("template", ["reports", "reports.%h", "w@%h"])
-def test_a_node_has_celerys_name_or_answers_to_it(template: str) -> None:
+def test_a_node_has_celerys_name(template: str) -> None:
     chosen = NodeName.choose(load_settings(environ={"GREENWORKER_WORKER_NAME": template}), {})
-    assert (chosen.alias or chosen.name) == host_format(default_nodename(template))
+    assert chosen.for_project(is_celery=True).name == host_format(default_nodename(template))

@@ -50,8 +50,8 @@ def workers(tmp_path: Path) -> Iterator[Workers]:
 
 
 def end(worker: NodeName) -> None:
-    assert worker._lock is not None
-    os.close(worker._lock)
+    assert worker.lock is not None
+    os.close(worker.lock)
 
 
 def test_worker_takes_first_free_name(workers: Workers) -> None:
@@ -104,7 +104,7 @@ def test_repeated_conflicts_randomize_next_name(workers: Workers) -> None:
     def names(refusals: int) -> Collection[str]:
         chosen = set()
         for _ in range(50):
-            worker = NodeName(PLAIN, settings=load_settings(environ=workers.environ), conflicts=refusals)
+            worker = NodeName(PLAIN, load_settings(environ=workers.environ), conflicts=refusals)
             workers.folder.unlink(missing_ok=True)
             workers.folder.write_text("no folder")
             chosen.add(workers.refuse(worker, PLAIN).name)
@@ -132,9 +132,9 @@ def test_explicit_name_is_never_changed(workers: Workers) -> None:
 def test_name_and_lock_are_inherited_across_exec(workers: Workers) -> None:
     worker = workers.start()
     handed_on = worker.exec_environ()
-    assert worker._lock is not None
-    assert os.get_inheritable(worker._lock)
+    assert worker.lock is not None
+    assert os.get_inheritable(worker.lock)
     assert workers.start(**handed_on).name == PLAIN
-    assert not os.get_inheritable(worker._lock)
+    assert not os.get_inheritable(worker.lock)
     other_process = {own_name.NAME_VARIABLE: handed_on[own_name.NAME_VARIABLE].replace(str(os.getpid()), "1", 1)}
     assert workers.start(**other_process).name == SECOND
