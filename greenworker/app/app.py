@@ -97,7 +97,7 @@ class App(Client):
     tasks: Registry[BaseTask]
     engine: Any = None  # an Engine (worker/engine.py), for an App that replaces the default task execution
     has_builtin_tasks = True  # False for an App whose project brings its own
-    node_alias = ""  # another name under which a worker of this App answers remote-control commands
+    own_node_name = ""  # under which a worker keeps its state, even if it has Celery's name (worker/process/node_name)
 
     def __init__(
         self,

@@ -20,7 +20,7 @@ from greenworker.app.periodic import PeriodicTask
 from greenworker.base.node_names import node_name
 from greenworker.broker.results.store import NullResults
 from greenworker.celery_compat.client import CeleryClient
-from greenworker.celery_compat.config.queues import project_queues, with_alias, with_node_name
+from greenworker.celery_compat.config.queues import project_queues, with_direct_queues
 from greenworker.celery_compat.config.settings import apply_overrides, with_project
 from greenworker.celery_compat.custom_schedulers import send_beat_init
 from greenworker.celery_compat.execution import ENGINE
@@ -56,6 +56,7 @@ class CeleryApp(CeleryClient):
     def __init__(self, celery: Any, name: str) -> None:
         super().__init__(celery, name)
         self._revoke_writer = ThreadPoolExecutor(1, "revoked")  # the thread starts on first use
+        self._node_names: list[str] = []  # those whose direct queues a worker consumes
 
     @property
     def results(self) -> CeleryResults:
@@ -79,7 +80,8 @@ class CeleryApp(CeleryClient):
     def use_settings(self, settings: Settings) -> Settings:
         """See App.use_settings. Tasks are registered here because their options depend on the settings."""
         apply_overrides(settings, self.celery)
-        settings = super().use_settings(with_alias(with_project(settings, self.celery), self.celery, self.node_alias))
+        settings = with_project(settings, self.celery)
+        settings = super().use_settings(with_direct_queues(settings, self.celery, self._node_names))
         if self.hostname and reason_for_fallback():  # commands only read results, and report errors themselves
             check_own_backend(self.celery)
         else:
@@ -97,8 +99,7 @@ class CeleryApp(CeleryClient):
 
     def begin_worker(self, settings: Settings) -> Settings:
         """See App.begin_worker. Also start sending Celery's signals, in the same order as Celery's worker."""
-        self.hostname = node_name(settings.worker.name, socket.gethostname())
-        self._answer_to_celery(settings)
+        self._take_name(settings.worker.name)
         worker_signals = self._signals = WorkerSignals(self, self.hostname, self.register_tasks)
         worker_signals.begin(settings)  # receivers may change the project's settings
         settings = self.use_settings(settings)
@@ -111,11 +112,10 @@ class CeleryApp(CeleryClient):
         connect_new_relic()
         return settings
 
-    def _answer_to_celery(self, settings: Settings) -> None:
-        """Liveness probes ask for Celery's default name."""
-        origin = settings.origin("worker", "name")
-        if origin.is_default or origin.where == f"[worker {settings.worker_name}]":
-            self.node_alias = f"celery@{socket.gethostname()}"
+    def _take_name(self, template: str) -> None:
+        """An earlier start may have had the node's own name, so tasks may wait in that one's direct queue too."""
+        self.hostname = node_name(template, socket.gethostname())
+        self._node_names = [self.hostname, self.own_node_name or self.hostname]
 
     def saved_revokes(self) -> list[str]:
         settings = self.settings
@@ -123,7 +123,10 @@ class CeleryApp(CeleryClient):
             return []
         from greenworker.celery_compat.statedb import saved_revokes  # few projects have the file
 
-        return saved_revokes(settings.worker.statedb, self.node_alias or self.hostname, settings.cluster.revoke_expires)
+        origin = settings.origin("worker", "name")
+        had_default_name = origin.is_default or origin.where == f"[worker {settings.worker_name}]"
+        writer = f"celery@{socket.gethostname()}" if had_default_name else self.hostname
+        return saved_revokes(settings.worker.statedb, writer, settings.cluster.revoke_expires)
 
     def before_children(self) -> None:
         self._signals.before_children()
@@ -132,9 +135,10 @@ class CeleryApp(CeleryClient):
         return self._signals.begin_template()
 
     def continue_worker(self, settings: Settings, name: str, link: TemplateLink) -> Settings:
-        self.hostname = node_name(name, socket.gethostname())
-        self._answer_to_celery(settings)
-        settings = super().use_settings(with_node_name(settings, self.celery, name))
+        template_names = self._node_names
+        self._take_name(name)
+        settings = replace(settings, worker=replace(settings.worker, name=name))
+        settings = super().use_settings(with_direct_queues(settings, self.celery, self._node_names, template_names))
         if not reason_for_fallback():
             share_backend(self.celery, settings.results.connections)
         setup_worker_optimizations(self.celery, self.hostname)

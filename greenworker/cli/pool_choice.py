@@ -42,10 +42,15 @@ def _expects_green_tasks(argv: Sequence[str], environ: Mapping[str, str]) -> boo
     if find_value("task", "thread_safe", argv, environ) or any(find_entries("task", "thread_safe", argv, environ)):
         return True
     app = find_value("worker", "app", argv, environ)
+    return not expects_celery(app, _directory(argv, environ))
+
+
+def expects_celery(app: str | None, directory: str = os.curdir) -> bool:
+    """Guess from its source whether ``app`` is a Celery project."""
     if app is None or find_spec("celery") is None:
-        return True
-    source = _read_source(app.partition(":")[0], _directory(argv, environ))
-    return b"greenworker" in source and b"Celery(" not in source
+        return False
+    source = _read_source(app.partition(":")[0], directory)
+    return b"greenworker" not in source or b"Celery(" in source
 
 
 def _directory(argv: Sequence[str], environ: Mapping[str, str]) -> str:

@@ -17,12 +17,14 @@ from greenworker.base.node_names import node_name
 from greenworker.cli.celery_flags import ignored_flags
 from greenworker.cli.detach import detached_output, finish_detaching, spawn_worker
 from greenworker.cli.output import announce
+from greenworker.cli.pool_choice import expects_celery
 from greenworker.cli.process import STARTED_VARIABLE, Invocation, node_path, pid_file, prepare, set_up_logging
 from greenworker.errors import EXIT_OK, StateFolderError, UsageError
 from greenworker.green.backends import get_backend
 from greenworker.service.logs import log_info_from
 from greenworker.service.systemd import SystemdNotifier
 from greenworker.settings import Settings
+from greenworker.settings.celery_name import name_in_celery
 from greenworker.settings.command_line import (
     make_config_files_absolute,
     refuse_flags_for_several_workers,
@@ -46,8 +48,10 @@ def run(namespace: argparse.Namespace) -> int:
         return EXIT_OK
     make_config_files_absolute(namespace)  # a reload reads them after --workdir
     prepare(namespace)
-    name = node_name(settings.worker.name, socket.gethostname())
-    with pid_file(namespace.pidfile and node_path(namespace.pidfile, name)), name_locks(settings, name):
+    name = own_name = node_name(settings.worker.name, socket.gethostname())
+    if expects_celery(settings.worker.app or os.environ.get("CELERY_APP")):  # a supervisor never imports the project
+        name = name_in_celery(settings, os.environ) or own_name
+    with pid_file(namespace.pidfile and node_path(namespace.pidfile, name)), name_locks(settings, own_name):
         set_up_logging(settings.log, get_backend("threads"), name)  # nothing is patched here
         log_info_from(settings.log, ["greenworker"])
         count = _process_count(settings)  # None: a single worker, which prints all this itself

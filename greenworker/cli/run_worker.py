@@ -25,7 +25,7 @@ from greenworker.cli.celery_variables import APPLY_VARIABLE
 from greenworker.cli.concurrency_check import check_auto_concurrency
 from greenworker.cli.detach import DETACHED_VARIABLE, close_report, detached_output, finish_detaching, report_loaded
 from greenworker.cli.output import announce
-from greenworker.cli.pool_choice import GREEN_POOL, NATIVE_POOL, POOL_VARIABLE
+from greenworker.cli.pool_choice import GREEN_POOL, NATIVE_POOL, POOL_VARIABLE, expects_celery
 from greenworker.cli.process import (
     STARTED_VARIABLE,
     Invocation,
@@ -189,22 +189,28 @@ def _run_node(
     numbered = identity is not None and not identity.alone
     handover = Handover({} if identity is None else os.environ)
     handover.when_done(lambda: invocation.environ.pop(HANDOVER_VARIABLE, None))  # for a restart in this process
-    node_name = NodeName.choose(settings, os.environ, numbered=numbered, inherited=handover.name)
+    node_name = NodeName.choose(settings, os.environ, numbered=numbered, handover=handover)
+    node_name = node_name.for_project(is_celery=_is_celery(settings, project))
     pid_path = namespace.pidfile if identity is None else None  # otherwise the supervisor writes it
     name_log_lines(settings.worker_name)
     environ: Mapping[str, str]  # for starting again
     templates = _template_requests(settings, _own_descriptors(node_name, identity))
     try:
-        with (
-            pid_file(pid_path and node_path(pid_path, node_name.name)),
-            detached_output(invocation, settings.log.file, node_name.name),
-        ):
+        with contextlib.ExitStack() as held_pid_file, contextlib.ExitStack() as output:
+            held_pid_file.enter_context(pid_file(pid_path and node_path(pid_path, node_name.name)))
+            output.enter_context(detached_output(invocation, settings.log.file, node_name.name))
             if project is None:
                 project = _import_project(namespace, node_name, invocation)
             else:
                 switch_log_file(settings.log, node_name.name)
             if project is None:
                 return EXIT_OK
+            guessed_name = node_name.name
+            node_name = node_name.for_project(is_celery=_is_celery(settings, project))
+            if node_name.name != guessed_name:
+                held_pid_file.close()
+                held_pid_file.enter_context(pid_file(pid_path and node_path(pid_path, node_name.name)))
+                switch_log_file(settings.log, node_name.name)
             for variable in TEMPLATE_VARIABLES:
                 invocation.environ.pop(variable, None)
             project = _begin_worker(project, node_name, templates, had_wrong_pool=namespace.had_wrong_pool)
@@ -221,6 +227,13 @@ def _run_node(
         return EXIT_SOFTWARE
     invocation.reexec(environ)
     return EXIT_OK
+
+
+def _is_celery(settings: Settings, project: LoadedProject | None) -> bool:
+    """Return whether this is a Celery project. Before the import, guess: the pid file and the log need a name."""
+    if project is None:
+        return expects_celery(settings.worker.app or os.environ.get("CELERY_APP"))
+    return project.app.engine is not None
 
 
 def _template_requests(settings: Settings, own_descriptors: Sequence[int]) -> Preload | None:
@@ -267,7 +280,7 @@ def _begin_worker(
 ) -> LoadedProject:
     """Return the project with its worker's settings, unless this process becomes a template before or after that."""
     app = project.app
-    app.node_alias = node_name.alias
+    app.own_node_name = node_name.own_name
     if project.begun is not None and project.link is not None:
         return project._replace(begun=app.continue_worker(project.begun, node_name.settings.worker.name, project.link))
     if preload is not None:

@@ -60,6 +60,11 @@ class Handover:
         """Whether this process has not taken over from its predecessors."""
         return bool(self._predecessors or (self.is_standby and self.name))
 
+    @property
+    def predecessors(self) -> list[int]:
+        """The pids of the predecessors that have not exited."""
+        return list(self._predecessors)
+
     def speaks_for(self, hostname: str) -> bool:
         """Return whether this is the process that the cluster knows as the node ``hostname``."""
         return not (self.replaced or (self.is_standby and hostname == self.name))

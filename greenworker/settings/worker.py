@@ -241,7 +241,8 @@ class WorkerSettings:
         one_word("NAME", "one word, in which %h is the hostname, %n its first part and %d its domain"),
         "Node name for remote control and logs. %h is the hostname, %n its first part and %d its domain. If this is "
         "not set, a second worker on the same host is named greenworker-2@%h, a systemd instance uses its instance "
-        "name, and a Celery project's worker also answers to celery@%h.",
+        "name, and a Celery project's worker is celery@%h unless that name is taken. In a Celery project, a name "
+        "without @ stands for celery@NAME.",
         flags=("-n", "--name", "--hostname"),
     )
     shutdown_timeout: float = setting(
