@@ -175,7 +175,7 @@ class Tasks(ConsumerStep[Consumer]):
 
 
 class DelayedDelivery(ConsumerStep[Consumer]):
-    """Binds the app's queues to the delay exchanges, so that they receive ETA tasks from Celery clients."""
+    """Binds the app's queues to RabbitMQ's delay exchanges, and keeps the queues of delayed tasks in use."""
 
     name: ClassVar[str] = "delayed_delivery"
     requires: ClassVar[tuple[str, ...]] = ("connection",)
@@ -183,8 +183,18 @@ class DelayedDelivery(ConsumerStep[Consumer]):
     def include_if(self, consumer: Consumer) -> bool:
         return driver_class_for(consumer.parts.settings.broker.url[0]).has_delay_exchanges
 
+    def create(self, consumer: Consumer) -> None:
+        from greenworker.broker.amqp.keeper import QueueKeeper  # imported lazily: it needs py-amqp
+
+        settings = consumer.parts.settings
+        self._keeper = QueueKeeper(settings.broker.url, connection_options(settings), lambda: consumer.queues.specs)
+
     def start(self, consumer: Consumer) -> None:
         bind_delays(consumer.source, delayed_queues(consumer.app, consumer.queues.specs))
+        self._keeper.start()
+
+    def stop(self, consumer: Consumer) -> None:
+        self._keeper.stop()
 
 
 class Gossip(ConsumerStep[Consumer]):

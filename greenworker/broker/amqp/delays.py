@@ -133,7 +133,7 @@ class DelayTopology:
         do unless the exchange is direct.
         """
         if not self._declared:
-            self._declare()
+            self.declare_levels()
             self._declared = True
         with self._connection.channel() as channel:
             channel.queue_bind(queue.name, CELERY_DELAYED_DELIVERY_EXCHANGE, f"#.{queue.name}")
@@ -183,7 +183,8 @@ class DelayTopology:
                 if queue_type == _QUEUE_TYPES[-1]:
                     raise
 
-    def _declare(self) -> None:
+    def declare_levels(self) -> None:
+        """Declare the delay exchanges and queues. Raise ChannelError if the broker refuses."""
         for queue_type in _QUEUE_TYPES:
             try:
                 with self._connection.channel() as channel:

@@ -25,7 +25,7 @@ HEARTBEAT = 10.0
 
 def read_health(urls: Sequence[str], connecting: ConnectionOptions) -> ServerHealth:
     """See Driver.health."""
-    with _connected(urls, connecting) as connection:
+    with connected(urls, connecting) as connection:
         server, alarms = connection.server_properties, _alarms(connection)
         return ServerHealth(server.get("product", "AMQP"), server.get("version"), alarms, blocked=bool(alarms))
 
@@ -57,7 +57,7 @@ def _alarms(connection: Any) -> list[str] | None:
 
 def count_queues(urls: Sequence[str], connecting: ConnectionOptions, queues: Sequence[str]) -> BrokerCounts:
     """See Driver.count_queues. All queues share the delay queues, so their messages are counted only in total."""
-    with _connected(urls, connecting) as connection:
+    with connected(urls, connecting) as connection:
         channel = connection.channel()
         delayed = 0
         for level in range(MAX_LEVEL + 1):
@@ -81,7 +81,8 @@ def _count(channel: Any, queue: str) -> tuple[int | None, int | None]:
 
 
 @contextlib.contextmanager
-def _connected(urls: Sequence[str], connecting: ConnectionOptions) -> Iterator[Any]:
+def connected(urls: Sequence[str], connecting: ConnectionOptions) -> Iterator[Any]:
+    """Yield a py-amqp connection for a few questions. Raise BrokerError if it fails."""
     connection = open_first(urls, replace(connecting, heartbeat=HEARTBEAT), math.inf, open_amqp).connection
     try:
         yield connection
