@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import zlib
+from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from greenworker.app.context import CURRENT
@@ -29,7 +30,8 @@ from greenworker.execution.inflight import (
 from greenworker.execution.outcome import Failed, Ignored
 from greenworker.execution.request import Move, Request
 from greenworker.execution.settlement import RESULT_LOST, Settler, log_unsent_links
-from greenworker.pool.base import Run
+from greenworker.pool.base import Pool, Run
+from greenworker.pool.slots import SlotPool, ThreadPool
 from greenworker.protocol.message import Limits, as_sent, decode_task
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.state import state_directory
@@ -40,6 +42,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 MAX_REPORTS = 3  # attempts to report one lost task; its errback may be what crashes the process
+REPORT_SLOTS = 8  # the most reports at a time
 
 
 class DeadChannel:
@@ -72,6 +75,8 @@ class Recovery:
     unless it certainly never started, in which case its message is republished. A task that had succeeded only
     gets that error as its result, because an errback or a second run would undo or repeat its work. One
     that had sent its retry is not failed, because the retry carries its work on.
+
+    The reports have slots of their own, because each may wait minutes for a result backend that is down.
     """
 
     def __init__(self, worker: WorkController, executor: TaskExecutor, settler: Settler, replacer: Replacer) -> None:
@@ -82,6 +87,20 @@ class Recovery:
 
     def run(self, source: Source) -> None:
         """Process all orphaned files. May raise ConnectionLostError."""
+        with closing(self._start_pool()) as pool:  # its slots exit after the last report
+            sessions = self._settle_orphans(source, pool)
+        for session in sessions:
+            source.release(session)
+
+    def _start_pool(self) -> Pool:
+        worker = self._worker
+        pool_class = SlotPool if worker.capabilities.green else ThreadPool
+        pool = pool_class(worker.backend.make_runner(), min(worker.pool.size, REPORT_SLOTS), worker.capabilities)
+        pool.start()
+        return pool
+
+    def _settle_orphans(self, source: Source, pool: Pool) -> list[Any]:
+        """Requeue the tasks or submit their reports to ``pool``. Return the broker sessions of the dead processes."""
         sessions = []
         for file in InflightFile.orphans(state_directory(self._worker.settings), inflight_key(self._worker)):
             for entry, state, value in file.entries():
@@ -102,28 +121,27 @@ class Recovery:
                         request = self._request(delivery, entry)
                         if state == BODY_RETURNED:
                             log_unsent_links(request)
-                        self._worker.pool.submit(self._report_lost_result, request)
+                        pool.submit(self._report_lost_result, request)
                     else:
                         logger.error("Task %s[%s] is lost: it was acked early, and its process died", name, task_id)
-                        self._fail(delivery, entry, attempts=max(0, state - STARTED))
+                        self._fail(pool, delivery, entry, attempts=max(0, state - STARTED))
                 except Exception as exc:  # the app or its settings may have changed since; carry on with the others
                     logger.error("Task %s[%s]: its failure cannot be stored: %r", name, task_id, exc)
                     entry.remove()
             file.close()
-        for session in sessions:
-            source.release(session)
+        return sessions
 
     def _requeue(self, delivery: Delivery, entry: InflightEntry) -> None:
         entry.mark(STARTED)  # after another crash, it may already be back on its queue
         outgoing = Outgoing(as_sent(delivery.envelope), delivery.queue)
         self._replacer.put(Replacement(delivery, outgoing), lambda _: entry.remove())
 
-    def _fail(self, delivery: Delivery, entry: InflightEntry, attempts: int) -> None:
+    def _fail(self, pool: Pool, delivery: Delivery, entry: InflightEntry, attempts: int) -> None:
         if attempts >= MAX_REPORTS:
             raise WorkerLostError(f"{attempts} more processes died while trying")
         request = self._request(delivery, entry)
         request.stopping = Failed(WorkerLostError("Worker exited prematurely: its process died."), "")
-        self._worker.pool.submit(lambda run: self._report(run, STARTED + attempts + 1), request)
+        pool.submit(lambda run: self._report(run, STARTED + attempts + 1), request)
 
     def _request(self, delivery: Delivery, entry: InflightEntry) -> Request:
         worker, settings = self._worker, self._worker.settings
@@ -138,6 +156,8 @@ class Recovery:
     def _report(self, run: Run, state: int) -> None:
         """Settle the request like any other that fails without running. Runs in a slot."""
         request: Request = run.subject
+        if self._is_left_to_next_process(request):
+            return
         assert request.inflight is not None
         request.inflight.mark(state)
         CURRENT.set(request)
@@ -150,6 +170,8 @@ class Recovery:
     def _report_lost_result(self, run: Run) -> None:
         """Settle a request that had succeeded. Runs in a slot."""
         request: Request = run.subject
+        if self._is_left_to_next_process(request):
+            return
         CURRENT.set(request)
         if not self._has_result(request):
             logger.error("Task %s succeeded, but its process exited before the result was stored", request)
@@ -157,6 +179,13 @@ class Recovery:
         request.stopping = Ignored()
         request.move(Move.SUBMIT)
         self._executor.perform(run)
+
+    def _is_left_to_next_process(self, request: Request) -> bool:
+        """Begin no report during a shutdown. Its entry stays in the in-flight file."""
+        is_closing = self._worker.consumer.closing.is_set()
+        if is_closing:
+            self._worker.ledger.remove(request)
+        return is_closing
 
     def _has_result(self, request: Request) -> bool:
         try:

@@ -12,6 +12,7 @@ from greenworker.errors import EXIT_PUT_BACK
 from greenworker.protocol.results import SUCCESS
 from tests.conftest import skip_or_fail
 from tests.support.polling import wait_until
+from tests.support.projects.sites import site_worker
 from tests.support.scene import OpenScene, counted
 from tests.support.servers import redis_server
 from tests.support.servers.proxy import Proxy
@@ -216,3 +217,23 @@ def test_a_result_that_is_refused_is_acked_as_a_failure(
         assert huge.state == "FAILURE"
         assert huge.id in worker.output
         wait_until(lambda: unacked(rabbitmq, scene.url) == 0 and scene.waiting() == 0, what="every ack")
+
+
+@full
+@pytest.mark.parametrize("flags", [[], ["-P", "gevent"]], ids=["children", "green"])
+def test_the_reports_of_lost_tasks_leave_the_slots_free(
+    flags: list[str], store: RedisServer, open_scene: OpenScene
+) -> None:
+    scene = open_scene("redis", results=store.url())
+    worker = site_worker(scene, "-c", "4", *flags, settings={"result_backend": store.url()})
+    with worker:
+        lost = [scene.celery.send_task("sites.long_early", ignore_result=False) for _ in range(4)]
+        scene.wait_notes(len(lost), *(each.id for each in lost))
+        worker.kill()
+    store.kill()
+    with worker:
+        worker.wait_for_line("is lost: it was acked early", count=len(lost))
+        scene.wait_notes(1, scene.celery.send_task("sites.mark", ignore_result=True).id, timeout=10.0)
+        store.start()
+        reader = scene.new_celery()
+        wait_until(lambda: {reader.AsyncResult(each.id).state for each in lost} == {"FAILURE"}, 60.0)
