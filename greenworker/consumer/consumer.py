@@ -223,6 +223,8 @@ class Consumer:
             self.parts.task_controls.set_paused(arguments["task_pattern"], command.command == "pause_task")
         elif command.command == "max_running":
             self.parts.task_controls.set_max_running(arguments["task_name"], arguments.get("count", 0))
+        elif self.app.engine is not None:
+            raise ValueError("as in Celery, a limit applies only to the workers that run when it is set")
         elif command.command == "rate_limit":
             limits.set_rate(arguments["task_name"], arguments.get("rate_limit"))
         else:

@@ -198,7 +198,7 @@ def rate_limit(
     """Set a task's rate limit on each node. 0 removes the limit.
 
     A rate is written ``"100/s"``, ``"10/m"`` or ``"1/h"``. If sent to all nodes, it also applies to greenworker nodes
-    that start later.
+    that start later. In a Celery project, it lasts until a worker is restarted or reloaded.
     """
     node.task_limits.set_rate(task_name, rate_limit)
     limited = node.app.tasks[task_name].rate_limit not in (None, 0, "0")
@@ -215,7 +215,8 @@ def time_limit(
     """Set a task's time limits. An omitted limit is removed.
 
     ``soft`` and ``hard`` are in seconds. If both are omitted, the limits in the task's code apply again. If sent to all
-    nodes, they also apply to greenworker nodes that start later.
+    nodes, they also apply to greenworker nodes that start later. In a Celery project, they last until a worker is
+    restarted or reloaded.
     """
     node.task_limits.set_time(task_name, soft, hard)
     given = {"soft_time_limit": soft, "time_limit": hard}

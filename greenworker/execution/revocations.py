@@ -6,6 +6,8 @@ Rules:
   every message with its id or stamp there, as in Celery.
 * In a worker that starts later it is *expired*, so that the id or stamp can be used again. It still covers the messages
   that are known to have existed before it expired, such as a task that was parked until next week.
+* Celery forgets revoked stamps at a restart. So in a Celery project, those from before ``stamps_end_at`` cover only the
+  messages that are known to be older than that.
 * Releases up to 0.11.0 stored no times, neither with revokes nor with the tasks that they parked for an ETA. So a
   revoke that is inherited from them goes on covering any message that has an ETA.
 
@@ -21,7 +23,7 @@ import logging
 import math
 import time
 import zlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from greenworker.base.threads import QueueThread
 from greenworker.broker.delivery import Delivery
@@ -67,6 +69,7 @@ class Revocations:
         self._in_force_since = now() - self._expires
         self.by_id = self._ids.entries  # the values are RevokeTimes, or lists of their fields
         self.by_stamp = self._stamps.entries
+        self.stamps_end_at = 0.0  # a Unix time; worker/state_db writes it
         self.is_syncing = False  # other nodes may know more; consumer/mingle writes it, and ``hello`` reports it
 
     def inherit(self) -> None:
@@ -108,15 +111,18 @@ class Revocations:
 
     def covers(self, message: TaskMessage, delivery: Delivery) -> bool:
         """Return whether the task of ``message`` is revoked."""
-        stamps = stamps_of(message) if message.stamps and self.by_stamp else ()
+        stamps: Collection[str] = stamps_of(message) if message.stamps and self.by_stamp else ()
         if not stamps and message.id not in self.by_id:
             return False
+        since = exists_since(delivery.envelope)
+        if since >= math.floor(self.stamps_end_at):  # a message's timestamp is rounded down to a second
+            stamps = [each for each in stamps if self.by_stamp.get(each, (0.0,))[0] >= self.stamps_end_at]
         revokes = self._find(message.id, stamps)
         if not revokes:
             return False
         if message.eta is not None and any(each.is_inherited for each in revokes):
             return True
-        return self.covers_any(message.id, stamps, exists_since(delivery.envelope))
+        return self.covers_any(message.id, stamps, since)
 
     def covers_any(self, task_id: str, stamps: Iterable[str], since: float) -> bool:
         """Like ``covers``, for a task of which the id and the stamps are known, and a Unix time at which it existed."""

@@ -1,6 +1,6 @@
 """The StateDB step, which persists the node's remote-control state so that it survives restarts and SIGKILL.
 
-There is one SQLite file per node name, in the state directory. Rules:
+There is one SQLite file per own name (worker/process/node_name.py), in the state directory. Rules:
 
 * Each owner (worker/state_owner.py) has its own tables in the file, whose names start with its prefix. The first
   owner's prefix is empty, so it inherits the tables of releases up to 0.11.0, and those can still read its state.
@@ -16,6 +16,7 @@ import itertools
 import json
 import logging
 import sqlite3
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
@@ -229,7 +230,7 @@ class StateDB(Step["WorkController"]):
     requires: ClassVar[tuple[str, ...]] = ("timer",)
 
     def create(self, parent: WorkController) -> None:
-        path = state_file(state_directory(parent.settings), parent.hostname)
+        path = state_file(state_directory(parent.settings), parent.app.own_node_name or parent.hostname)
         self._file = StateFile(path, StateOwner.of(parent.app, parent.settings))
         self.revocations = Revocations(
             self._file.table("revoked"),
@@ -242,12 +243,15 @@ class StateDB(Step["WorkController"]):
         self.changed_tasks = self._file.table("changed_tasks")
         self.changed_queues = self._file.table("changed_queues")
         self.logical_clock = LamportClock()
+        self._last_start = self._file.table("last_start")
         self._saved_clock = self._file.table("logical_clock")
         self._ticker: Ticker | None = None
 
     def start(self, parent: WorkController) -> None:
         self._file.open()
         self.revocations.inherit()
+        if parent.app.engine is not None:
+            self._forget_as_celery_does(parent)
         self.revocations.merge(parent.app.saved_revokes())
         self.logical_clock.adjust(self._saved_clock.entries.get("value", 0))
         self._save_clock()
@@ -262,6 +266,23 @@ class StateDB(Step["WorkController"]):
 
     def info(self, parent: WorkController) -> Mapping[str, Any]:
         return {"file": str(self._file.path), "revoked": len(self.revocations.listing())}
+
+    def _forget_as_celery_does(self, parent: WorkController) -> None:
+        """End the limits and the revoked stamps of earlier starts, since a restart is how Celery's users undo those.
+
+        A reload counts as a start. Replacing a process that has crashed or is recycled does not.
+        """
+        is_supervised = parent.family != parent.hostname
+        start = f"{parent.family} {parent.handover.generation}" if is_supervised else uuid4().hex
+        known = self._last_start.entries
+        is_upgrade = not known and bool(self._saved_clock.entries)  # releases up to 0.12.0 promised to keep them
+        if is_upgrade:
+            self._last_start.put({"name": start, "at": 0.0})
+        elif known.get("name") != start:
+            self.changed_limits.remove(*self.changed_limits.entries)
+            self._last_start.put({"name": start, "at": time.time()})
+        if parent.settings.origin("cluster", "revoke_expires").is_default:
+            self.revocations.stamps_end_at = self._last_start.entries["at"]
 
     def _save_clock(self) -> None:
         self._saved_clock.put({"value": self.logical_clock.value + CLOCK_AHEAD})

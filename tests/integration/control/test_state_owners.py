@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import pytest
 
 from tests.support.polling import wait_until
 from tests.support.projects.sites import site_worker
 from tests.support.scene import OpenScene, Scene
+from tests.support.servers.redis_server import client
 
 pytestmark = pytest.mark.full
 
 REPLY = {"reply": True, "limit": 1, "timeout": 20}
-OVERRIDE = "time_limit = 0.5, set by remote control"
 
 
-def set_limit_and_revoke(scene: Scene) -> None:
-    """Celery's client only broadcasts a limit, so nothing but the state file has it."""
-    assert scene.celery.control.time_limit("sites.long", hard=0.5, **REPLY)
-    assert scene.celery.control.revoke("nightly", **REPLY)
+def revoked(scene: Scene) -> list[str]:
+    (ids,) = scene.celery.control.inspect(limit=1, timeout=20).revoked().values()
+    return ids
 
 
 @pytest.mark.parametrize("release", ["", "0.11.0"])
@@ -25,14 +26,15 @@ def test_state_stays_with_its_broker(open_scene: OpenScene, release: str) -> Non
     scene = open_scene("redis")
     other_url = open_scene("rabbitmq").url
     with site_worker(scene, release=release):
-        set_limit_and_revoke(scene)
-    with site_worker(scene) as worker:
-        assert OVERRIDE in worker.output
+        assert scene.celery.control.revoke("nightly", **REPLY)
+    with closing(client(scene.url)) as redis:
+        redis.flushdb()  # so that nothing but the state file has it
+    with site_worker(scene):
+        assert revoked(scene) == ["nightly"]
 
-    with Scene(scene.folder, other_url) as other, site_worker(other) as worker:
+    with Scene(scene.folder, other_url) as other, site_worker(other):
         other.celery.send_task("sites.mark", task_id="nightly")
         wait_until(lambda: other.ids("ran") == ["nightly"], what="the task that only the first project has revoked")
-        assert OVERRIDE not in worker.output
 
-    with site_worker(scene, BROKER=f"{scene.through(scene.proxy())};{scene.url}") as worker:
-        assert OVERRIDE in worker.output
+    with site_worker(scene, BROKER=f"{scene.through(scene.proxy())};{scene.url}"):
+        assert revoked(scene) == ["nightly"]
