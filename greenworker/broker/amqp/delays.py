@@ -28,6 +28,7 @@ from typing import Any
 from amqp.exceptions import ChannelError, NotFound, PreconditionFailed
 
 from greenworker.broker.amqp.codec import MAX_NAME_BYTES
+from greenworker.broker.amqp.policies import replaces_routing_keys
 from greenworker.broker.delivery import QueueSpec
 
 logger = logging.getLogger(__name__)
@@ -35,6 +36,7 @@ logger = logging.getLogger(__name__)
 CELERY_DELAYED_DELIVERY_EXCHANGE = "celery_delayed_delivery"  # follows the lowest level
 MAX_LEVEL = 27
 ROUTE_TTL = 10.0  # seconds after which a queue's route is declared again before its next use
+POLICY_TTL = 600.0  # seconds after which the policies are checked again
 MAX_DELAY = 2 ** (MAX_LEVEL + 1) - 1  # seconds, about 8.5 years
 MAX_SUFFIX_BYTES = MAX_NAME_BYTES - len("0.") * (MAX_LEVEL + 1)  # routing key bytes left after the delay
 
@@ -81,6 +83,7 @@ class DelayTopology:
     def __init__(self, connection: Any) -> None:
         self._connection = connection
         self._declared = False
+        self._policies_checked_at = -math.inf  # monotonic
         self._routed_at: dict[str, float] = {}  # queue name -> when its route was declared (monotonic)
         self._suffixes: dict[str, str] = {}  # queue name -> routing key suffix for that route
 
@@ -92,9 +95,10 @@ class DelayTopology:
         """Return the exchange and routing key that reach ``queue`` after ``delay`` seconds, rounded down.
 
         A ``temporary`` queue gets no relay, because that would never be deleted. Raise NotFound if the queue does not
-        exist and has never been seen.
+        exist and has never been seen, and PreconditionFailed if a policy would lose the message.
         """
         if not self.has_fresh_route(queue):
+            self._check_policies()
             try:
                 self.bind(QueueSpec(queue))
             except NotFound:  # deleted since, but it may be recreated in time
@@ -105,6 +109,16 @@ class DelayTopology:
         seconds = min(int(delay), MAX_DELAY)
         bits = format(seconds, f"0{MAX_LEVEL + 1}b")
         return level_name(seconds.bit_length() - 1), ".".join([*bits, self._suffixes[queue]])
+
+    def _check_policies(self) -> None:
+        if time.monotonic() - self._policies_checked_at < POLICY_TTL:
+            return
+        if replaces_routing_keys(self._connection):
+            raise PreconditionFailed(
+                "a policy sets dead-letter-routing-key for the queues celery_delayed_*, which would lose a delayed "
+                "task: exclude those queues from the policy's pattern"
+            )
+        self._policies_checked_at = time.monotonic()
 
     def invalidate_routes(self) -> None:
         """Declare every route again before its next use, because queues were deleted."""
