@@ -79,7 +79,8 @@ class Scheduler:
         self._interval = beat.lease_timeout / 3  # between attempts to renew or acquire the lease
         self.tasks, self._problems = periodic_tasks(app, clock.utcnow())
         self._leases = leases(app, store, self.tasks, create=True)
-        self._timetable = Timetable(self.tasks, beat.timezone, timedelta(seconds=beat.lease_timeout * TAKEOVER_LEASES))
+        takeover = timedelta(seconds=beat.lease_timeout * TAKEOVER_LEASES)
+        self._timetable = Timetable(self.tasks, beat.timezone, takeover, app.saved_periodic_runs)
         self._progress: dict[str, Progress] = {}  # mirrors the store; empty while other nodes lead
         self._final = True  # see Leases.load_progress
         self._assignment: tuple[int | None, list[str]] = (None, [])  # the lease number and the tasks sent under it
@@ -93,7 +94,7 @@ class Scheduler:
         """Start the thread without waiting for the lease."""
         for problem in self._problems:
             logger.error("%s", problem)
-        for key in () if self._delegates else ("scheduler", "schedule_file", "max_interval"):
+        for key in () if self._delegates else ("scheduler", "max_interval"):
             if not self._app.settings.origin("beat", key).is_default:
                 logger.warning(
                     "[beat] %s has no effect: greenworker's scheduler keeps its state on the broker or, if that cannot "

@@ -12,9 +12,10 @@ Invariants:
 from __future__ import annotations
 
 import difflib
+import functools
 import logging
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
@@ -104,9 +105,19 @@ class Due:
 class Timetable:
     """Computes the due times of ``tasks``, which may be reassigned. Not thread-safe."""
 
-    def __init__(self, tasks: Sequence[PeriodicTask], zone: str, takeover: timedelta) -> None:
-        """``takeover`` is the longest gap after which all missed runs are still sent."""
+    def __init__(
+        self,
+        tasks: Sequence[PeriodicTask],
+        zone: str,
+        takeover: timedelta,
+        saved_runs: Callable[[], Mapping[str, datetime]] = dict,
+    ) -> None:
+        """``takeover`` is the longest gap after which all missed runs are still sent.
+
+        ``saved_runs`` is App.saved_periodic_runs.
+        """
         self.tasks = tasks
+        self._saved_runs = functools.cache(saved_runs)
         self._zone_name = zone
         self._zone = time_zone(zone)
         self._takeover = takeover
@@ -119,14 +130,17 @@ class Timetable:
         """Return ``progress`` for the current tasks. A task that is new or has a new schedule starts from now.
 
         So does a task whose last due time is in the future because the clock was set back: waiting for it could take
-        years.
+        years. A task that Celery's beat has sent until now starts from its last run.
         """
         return {task.name: self._begin(task, progress.get(task.name), now) for task in self.tasks}
 
     def _begin(self, task: PeriodicTask, known: Progress | None, now: datetime) -> Progress:
         schedule = f"{task.schedule} {self._zone_name}"
         fresh = Progress(int(now.timestamp()), known.sent if known is not None else 0, schedule)
-        if known is None or known.schedule != schedule:
+        if known is None:
+            last_run = min(self._saved_runs().get(task.name, now), now)
+            return replace(fresh, done=int(last_run.timestamp()))
+        if known.schedule != schedule:
             return fresh
         ahead = _from_timestamp(known.done) - now
         if ahead <= CLOCK_TOLERANCE:

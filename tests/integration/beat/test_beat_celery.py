@@ -6,14 +6,19 @@ import os
 import re
 import signal
 from collections import Counter
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from celery import Celery
+from celery.beat import PersistentScheduler
 
 from tests.support.beat import LEADS, BeatNode, take_ids
 from tests.support.celery_compat.celery_client import celery_client
 from tests.support.polling import wait_until
 from tests.support.programs import fill, load_program
+from tests.support.projects.sites import site_worker
+from tests.support.scene import OpenScene
 from tests.support.worker import Worker, run
 
 PROJECT = load_program("beat_celery/project")
@@ -101,3 +106,22 @@ def test_beat_polls_custom_schedule_in_real_time_and_uses_project_logging(tmp_pa
     assert beat.output.count("asked") < 30
     assert f"own: Beat: {LEADS}" in beat.output
     assert "never be due" not in beat.output
+
+
+@pytest.mark.full
+def test_no_more_than_an_interval_passes_at_the_switch_from_celery_beat(open_scene: OpenScene) -> None:
+    scene = open_scene("redis")
+    interval = timedelta(days=30)
+    since_due_time = timedelta(seconds=datetime.now(UTC).timestamp()) % interval
+    ages = {"missed": since_due_time + timedelta(seconds=1), "sent": since_due_time / 2, "left behind": 3 * interval}
+    entries = {name: {"task": "sites.mark", "args": [name], "schedule": interval.total_seconds()} for name in ages}
+    with Celery(set_as_current=False, changes={"beat_schedule": entries}) as celery:
+        theirs = PersistentScheduler(celery, schedule_filename=str(scene.folder / "celerybeat-schedule"))
+        for name, age in ages.items():
+            theirs.schedule[name].last_run_at -= age
+        theirs.close()
+
+    entries["tick"] = {"task": "sites.mark", "args": ["tick"], "schedule": 1}
+    with site_worker(scene, "-B", settings={"beat_schedule": entries}):
+        wait_until(lambda: len(scene.journal.lines()) >= 4)
+    assert [line["label"] for line in scene.journal.lines() if line["label"] != "tick"] == ["missed"]
