@@ -307,7 +307,7 @@ class ControlMethods:
         """Set a task's rate limit on each node. 0 removes the limit.
 
         A rate is written ``"100/s"``, ``"10/m"`` or ``"1/h"``. If sent to all nodes, it also applies to greenworker
-        nodes that start later.
+        nodes that start later. In a Celery project, it lasts until a worker is restarted or reloaded.
         """
         return self.broadcast("rate_limit", {"task_name": task_name, "rate_limit": rate_limit}, destination, **options)
 
@@ -322,7 +322,8 @@ class ControlMethods:
         """Set a task's time limits. An omitted limit is removed.
 
         ``soft`` and ``hard`` are in seconds. If both are omitted, the limits in the task's code apply again. If sent
-        to all nodes, they also apply to greenworker nodes that start later.
+        to all nodes, they also apply to greenworker nodes that start later. In a Celery project, they last until a
+        worker is restarted or reloaded.
         """
         return self.broadcast(
             "time_limit", {"task_name": task_name, "soft": soft, "hard": hard}, destination, **options
