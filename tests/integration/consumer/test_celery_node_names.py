@@ -61,7 +61,9 @@ def test_the_files_have_the_nodes_name_whatever_the_source_suggests(
     site_worker(scene)  # writes the project
     files = {"entry.py": source, "own.py": f"from greenworker import App\napp = App('own', broker={scene.url!r})"}
     flags = ["-P", "threads", "--pidfile=%n.pid", "--logfile=%n%I.log"]
-    with Worker(scene.folder, app="entry:app", files=files, arguments=flags, environ={"BROKER": scene.url}, named=False):
+    with Worker(
+        scene.folder, app="entry:app", files=files, arguments=flags, environ={"BROKER": scene.url}, named=False
+    ):
         assert [file.name for file in scene.folder.glob("*.pid")] == [f"{name}.pid"]
         task_id = scene.celery.send_task("sites.unknown").id
         log = scene.folder / f"{name}.log"
@@ -94,7 +96,7 @@ def test_beside_celery_the_worker_has_its_own_name_for_one_start(
 
 @FULL
 def test_what_0_12_0_has_stored_under_the_old_name_is_found(open_scene: OpenScene) -> None:
-    """Two sites share the state directory, and the first one's worker is killed in the middle of an early-acked task."""
+    """Two sites share the state directory, and one's worker is killed during an early-acked task."""
     scene, other_site = open_scene("redis"), open_scene("rabbitmq")
     other_site.folder = scene.folder
     with site_worker(other_site, "-Q", "celery,mail", named=False, release="0.12.0"):

@@ -57,8 +57,6 @@ def test_celery_inspect_ping_probe_passes(worker: Worker) -> None:
     assert (probe.returncode, f"{CELERY_NAME}: OK" in probe.stdout) == (0, True), probe
 
 
-
-
 @pytest.mark.parametrize("serializer", SERIALIZERS)
 def test_replies_use_serializer_of_command(worker: Worker, redis_module_url: str, serializer: str) -> None:
     names = {command.name for command in inspect_commands.commands} - {"query_task", "objgraph", "hello"}
@@ -108,5 +106,3 @@ def test_kubernetes_service_variables_are_not_read_as_settings(service: str, tmp
     assert load_settings(environ=environ).http.listen is None
     with pytest.raises(SettingsError, match=f"unknown variable '{service}_PORT'"):
         load_settings(environ={**environ, f"{service}_PORT": "9270"})
-
-
