@@ -13,7 +13,7 @@ import os
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any, Concatenate, Literal, Never, Protocol, Unpack, cast, overload
 
@@ -156,6 +156,10 @@ class App(Client):
     def saved_revokes(self) -> list[str]:
         """Return the task ids that another kind of worker has revoked in this one's place."""
         return []
+
+    def saved_periodic_runs(self) -> Mapping[str, datetime]:
+        """Return when another kind of beat has last sent the periodic tasks, by name."""
+        return {}
 
     def before_children(self) -> None:
         """Prepare for the fork from which all child processes descend."""

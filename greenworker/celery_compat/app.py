@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from dataclasses import replace
+from datetime import datetime
+from pathlib import Path
 from typing import Any
 
 from celery import signals, states
@@ -127,6 +129,11 @@ class CeleryApp(CeleryClient):
         had_default_name = origin.is_default or origin.where == f"[worker {settings.worker_name}]"
         writer = f"celery@{socket.gethostname()}" if had_default_name else self.hostname
         return saved_revokes(settings.worker.statedb, writer, settings.cluster.revoke_expires)
+
+    def saved_periodic_runs(self) -> Mapping[str, datetime]:
+        from greenworker.celery_compat.schedule_file import last_runs  # only beat needs it, and only for new entries
+
+        return last_runs(Path(self.settings.beat.schedule_file or self.celery.conf.beat_schedule_filename))
 
     def before_children(self) -> None:
         self._signals.before_children()

@@ -411,7 +411,8 @@ class BeatSettings:
     )
     schedule_file: str | None = optional(
         _FILE,
-        "The file in which a Celery project's own scheduler class keeps its state, if it needs one.",
+        "The file in which a Celery project's own scheduler class keeps its state, if it needs one. greenworker's "
+        "scheduler only reads from it when celery beat has last sent each entry.",
         flags=("-s", "--schedule", "--schedule-filename"),
         default_note="the project's beat_schedule_filename",
     )
