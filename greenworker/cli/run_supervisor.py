@@ -49,7 +49,8 @@ def run(namespace: argparse.Namespace) -> int:
     make_config_files_absolute(namespace)  # a reload reads them after --workdir
     prepare(namespace)
     name = own_name = node_name(settings.worker.name, socket.gethostname())
-    if expects_celery(settings.worker.app or os.environ.get("CELERY_APP")):  # a supervisor never imports the project
+    is_celery = expects_celery(settings.worker.app or os.environ.get("CELERY_APP"))  # it never imports the project
+    if is_celery and not settings.by_worker:
         name = name_in_celery(settings, os.environ) or own_name
     with pid_file(namespace.pidfile and node_path(namespace.pidfile, name)), name_locks(settings, own_name):
         set_up_logging(settings.log, get_backend("threads"), name)  # nothing is patched here
