@@ -23,7 +23,7 @@ import logging
 import math
 import time
 import zlib
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from greenworker.base.threads import QueueThread
 from greenworker.broker.delivery import Delivery
@@ -111,13 +111,11 @@ class Revocations:
 
     def covers(self, message: TaskMessage, delivery: Delivery) -> bool:
         """Return whether the task of ``message`` is revoked."""
-        stamps: Collection[str] = stamps_of(message) if message.stamps and self.by_stamp else ()
+        stamps = stamps_of(message) if message.stamps and self.by_stamp else ()
         if not stamps and message.id not in self.by_id:
             return False
         since = exists_since(delivery.envelope)
-        if since >= math.floor(self.stamps_end_at):  # a message's timestamp is rounded down to a second
-            stamps = [each for each in stamps if self.by_stamp.get(each, (0.0,))[0] >= self.stamps_end_at]
-        revokes = self._find(message.id, stamps)
+        revokes = self._find(message.id, stamps, since)
         if not revokes:
             return False
         if message.eta is not None and any(each.is_inherited for each in revokes):
@@ -126,7 +124,7 @@ class Revocations:
 
     def covers_any(self, task_id: str, stamps: Iterable[str], since: float) -> bool:
         """Like ``covers``, for a task of which the id and the stamps are known, and a Unix time at which it existed."""
-        latest = max((each.at for each in self._find(task_id, stamps)), default=None)
+        latest = max((each.at for each in self._find(task_id, stamps, since)), default=None)
         if latest is None:
             return False
         if latest >= self._in_force_since or self.has(task_id):
@@ -154,9 +152,13 @@ class Revocations:
         now = RevokeTime(self._now())
         return [(name, now) for name in _latest(names)]
 
-    def _find(self, task_id: str, stamps: Iterable[str]) -> list[RevokeTime]:
-        found = self.by_id.get(task_id), *map(self.by_stamp.get, stamps)
-        return [RevokeTime(*each) for each in found if each is not None]
+    def _find(self, task_id: str, stamps: Iterable[str], since: float) -> list[RevokeTime]:
+        revokes = [RevokeTime(*each) for each in map(self.by_stamp.get, stamps) if each is not None]
+        if since >= math.floor(self.stamps_end_at):  # a message's timestamp is rounded down to a second
+            revokes = [each for each in revokes if each.at >= self.stamps_end_at]
+        if (of_id := self.by_id.get(task_id)) is not None:
+            revokes.append(RevokeTime(*of_id))
+        return revokes
 
 
 def _latest(entries: Iterable[str]) -> list[str]:

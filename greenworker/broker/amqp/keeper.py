@@ -39,6 +39,7 @@ STANDBY_INTERVAL = 60.0  # seconds, in a worker that has found another one's tok
 # RabbitMQ logs an error for each question about a missing queue, so those are repeated after at most this many seconds.
 MISSING_DELAYS_INTERVAL = 60.0
 MISSING_QUEUE_INTERVAL = 600.0
+STOP_TIMEOUT = 0.5  # short, because nothing depends on what the thread is doing
 TOKEN_ARGUMENTS = {
     "x-queue-type": "classic",
     "x-message-ttl": int(0.8 * INTERVAL * 1_000),
@@ -67,8 +68,8 @@ class QueueKeeper:
         self._thread.start()
 
     def stop(self) -> None:
-        """Let the thread exit. Nothing depends on what it is doing, so do not wait for it."""
-        self._thread.stop(0.0)
+        """Stop the thread. Idempotent."""
+        self._thread.stop(STOP_TIMEOUT)
 
     def _run(self) -> None:
         interval = INTERVAL

@@ -49,6 +49,17 @@ def test_a_restart_ends_the_revoke_of_a_stamp(make, open_scene: OpenScene) -> No
     assert not scene.notes(skipped)
 
 
+def test_a_stamped_task_that_was_parked_stays_revoked(open_scene: OpenScene) -> None:
+    scene = open_scene("rabbitmq")
+    with site_worker(scene, GREENWORKER_WORKER_DEFERRED_LIMIT="1"):
+        scene.celery.send_task("sites.mark", countdown=500)  # the only one that the worker holds
+        parked = scene.celery.signature("sites.mark").stamp(customer="acme").apply_async(countdown=15).id
+        wait_until(scene.parked)
+        assert scene.celery.control.broadcast("revoke_by_stamped_headers", {"headers": {"customer": "acme"}}, **REPLY)
+    with site_worker(scene) as worker:
+        worker.wait_for_line(rf"{parked}\] was skipped: revoked")
+
+
 def test_limits_outlast_the_replacement_of_a_process_but_not_a_reload(open_scene: OpenScene) -> None:
     scene = open_scene("redis")
     with site_worker(scene, "--processes", "1") as service:

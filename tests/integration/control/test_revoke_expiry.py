@@ -63,10 +63,14 @@ def test_only_a_starting_worker_lets_revokes_expire(open_scene: OpenScene, broke
     with site_worker(scene, **SHORT):  # from its state file too
         send(scene, "restarted")
         wait_until(lambda: labels(scene) == ["joining"] * 2 + ["restarted"] * 2)
-    with site_worker(scene, name="default") as worker:
+    with site_worker(scene, name="patient", GREENWORKER_CLUSTER_REVOKE_EXPIRES="3h") as worker:
         send(scene, "within three hours")
         worker.wait_for_line("revoked.*unrevoke", count=2)
     assert len(labels(scene)) == 4
+    with site_worker(scene, name="default") as worker:  # as in Celery, a start ends the revoke of a stamp
+        send(scene, "by default")
+        worker.wait_for_line(r"\[nightly\] was skipped: revoked")
+        wait_until(lambda: "by default" in labels(scene))
 
 
 @pytest.mark.parametrize("release", ["", RELEASES[-1]])

@@ -100,7 +100,7 @@ def test_recycled_processes_keep_their_names_and_reject_duplicates(tmp_path: Pat
         wait_until(lambda: len(client.control.ping()) == 2, TIMEOUT)
         for name in ("web", "web-2"):
             (tmp_path / name).mkdir()
-            intruder = web(tmp_path / name, url, "-n", name)
+            intruder = web(tmp_path / name, url, "-n", f"{name}@%h")
             intruder.launch()
             try:
                 assert intruder.wait() == EXIT_UNAVAILABLE

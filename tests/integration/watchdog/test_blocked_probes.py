@@ -82,7 +82,7 @@ def test_ping_is_answered_once_and_other_commands_wait(broker: str, pool: str, o
 def test_command_lines_and_monitors_see_a_live_node(broker: str, pool: str, open_scene: OpenScene) -> None:
     scene = open_scene(broker)
     with (
-        blocked(scene.folder, scene.url, "-n", "worker", "--heartbeat-interval", "2", pool=pool) as (worker, client),
+        blocked(scene.folder, scene.url, "--heartbeat-interval", "2", pool=pool) as (worker, client),
         EventReceiver(scene.url) as monitor,
     ):
         wait_for_pong(client)
@@ -91,7 +91,6 @@ def test_command_lines_and_monitors_see_a_live_node(broker: str, pool: str, open
         for line in (
             "celery -A shop inspect ping",
             f"celery -A shop inspect ping -d {NODE}",
-            "celery -A shop inspect ping -d celery@worker",
             "greenworker inspect ping -A shop",
         ):
             command = [sys.executable, "-m", *line.split()]

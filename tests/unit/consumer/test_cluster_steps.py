@@ -19,7 +19,7 @@ from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.control import ControlStep
 from greenworker.consumer.heart import Heart
 from greenworker.consumer.mingle import Mingle, _merge_reply
-from greenworker.consumer.steps import EventsStep, Gossip
+from greenworker.consumer.steps import DelayedDelivery, EventsStep, Gossip
 from greenworker.settings import load_settings
 from greenworker.worker.controller import WorkController
 from greenworker.worker.steps import STEPS
@@ -68,6 +68,17 @@ def test_heart_step_keeps_start_stop_contract(make_consumer: MakeConsumer) -> No
 
 def test_gossip_step_keeps_start_stop_contract(make_consumer: MakeConsumer) -> None:
     stress_step(Gossip, make_consumer, lambda consumer: consumer.listener.listening and consumer.cluster.running)
+
+
+def test_delayed_delivery_step_keeps_start_stop_contract(make_consumer: MakeConsumer) -> None:
+    class IncludedDelayedDelivery(DelayedDelivery):
+        def include_if(self, consumer: Consumer) -> bool:
+            return True  # its thread first connects after ten seconds
+
+    def keeps_queues(consumer: Consumer) -> bool:
+        return any(thread.name == "queue keeper" for thread in threading.enumerate())
+
+    stress_step(IncludedDelayedDelivery, make_consumer, keeps_queues)
 
 
 def test_mingle_step_keeps_start_stop_contract(make_consumer: MakeConsumer, monkeypatch: pytest.MonkeyPatch) -> None:
