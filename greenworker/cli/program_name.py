@@ -11,18 +11,18 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
-from importlib.util import find_spec
 from pathlib import Path
 
 from greenworker.app.app import App
-from greenworker.cli.pool_choice import defines_own_app
+from greenworker.cli.pool_choice import expects_celery
 from greenworker.settings.model import Settings
 
 
 def load_as_celery(settings: Settings, load: Callable[[], App]) -> App:
     """Return the app that ``load`` imports. A Celery project sees Celery's program name from now on."""
     own_name = sys.argv[0]
-    if _may_be_celery(settings):
+    app_name = settings.worker.app or os.environ.get("CELERY_APP") or os.environ.get("APP")
+    if expects_celery(app_name):
         sys.argv[0] = str(Path(sys.executable).with_name("celery"))
     app = load()
     if not hasattr(app, "celery"):
@@ -30,8 +30,3 @@ def load_as_celery(settings: Settings, load: Callable[[], App]) -> App:
     return app
 
 
-def _may_be_celery(settings: Settings) -> bool:
-    name = settings.worker.app or os.environ.get("CELERY_APP") or os.environ.get("APP")
-    if not name:  # Django's tasks, which are found through manage.py
-        return False
-    return find_spec("celery") is not None and not defines_own_app(name, os.curdir)

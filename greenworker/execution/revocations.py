@@ -6,6 +6,8 @@ Rules:
   every message with its id or stamp there, as in Celery.
 * In a worker that starts later it is *expired*, so that the id or stamp can be used again. It still covers the messages
   that are known to have existed before it expired, such as a task that was parked until next week.
+* Celery forgets revoked stamps at a restart. So in a Celery project, those from before ``stamps_end_at`` cover only the
+  messages that are known to be older than that.
 * Releases up to 0.11.0 stored no times, neither with revokes nor with the tasks that they parked for an ETA. So a
   revoke that is inherited from them goes on covering any message that has an ETA.
 
@@ -67,6 +69,7 @@ class Revocations:
         self._in_force_since = now() - self._expires
         self.by_id = self._ids.entries  # the values are RevokeTimes, or lists of their fields
         self.by_stamp = self._stamps.entries
+        self.stamps_end_at = 0.0  # a Unix time; worker/state_db writes it
         self.is_syncing = False  # other nodes may know more; consumer/mingle writes it, and ``hello`` reports it
 
     def inherit(self) -> None:
@@ -111,16 +114,17 @@ class Revocations:
         stamps = stamps_of(message) if message.stamps and self.by_stamp else ()
         if not stamps and message.id not in self.by_id:
             return False
-        revokes = self._find(message.id, stamps)
+        since = exists_since(delivery.envelope)
+        revokes = self._find(message.id, stamps, since)
         if not revokes:
             return False
         if message.eta is not None and any(each.is_inherited for each in revokes):
             return True
-        return self.covers_any(message.id, stamps, exists_since(delivery.envelope))
+        return self.covers_any(message.id, stamps, since)
 
     def covers_any(self, task_id: str, stamps: Iterable[str], since: float) -> bool:
         """Like ``covers``, for a task of which the id and the stamps are known, and a Unix time at which it existed."""
-        latest = max((each.at for each in self._find(task_id, stamps)), default=None)
+        latest = max((each.at for each in self._find(task_id, stamps, since)), default=None)
         if latest is None:
             return False
         if latest >= self._in_force_since or self.has(task_id):
@@ -148,9 +152,13 @@ class Revocations:
         now = RevokeTime(self._now())
         return [(name, now) for name in _latest(names)]
 
-    def _find(self, task_id: str, stamps: Iterable[str]) -> list[RevokeTime]:
-        found = self.by_id.get(task_id), *map(self.by_stamp.get, stamps)
-        return [RevokeTime(*each) for each in found if each is not None]
+    def _find(self, task_id: str, stamps: Iterable[str], since: float) -> list[RevokeTime]:
+        revokes = [RevokeTime(*each) for each in map(self.by_stamp.get, stamps) if each is not None]
+        if since >= math.floor(self.stamps_end_at):  # a message's timestamp is rounded down to a second
+            revokes = [each for each in revokes if each.at >= self.stamps_end_at]
+        if (of_id := self.by_id.get(task_id)) is not None:
+            revokes.append(RevokeTime(*of_id))
+        return revokes
 
 
 def _latest(entries: Iterable[str]) -> list[str]:
