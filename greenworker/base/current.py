@@ -8,8 +8,6 @@ from contextvars import Context, ContextVar, copy_context
 from types import FrameType
 from typing import Any, Protocol
 
-from greenworker.base.named_pool import AS_IN_CELERY
-
 CURRENT: ContextVar[Any] = ContextVar("greenworker_task", default=None)  # ``app/context`` describes its values
 
 
@@ -41,15 +39,14 @@ def running_request() -> Any:
 
 
 def context_for_thread() -> Context:
-    """Return a copy of the caller's context for a new thread, without asgiref's variables.
+    """Return the context for a new thread or greenlet: only the worker's own variables, which name the run.
 
-    Those hold what Django keeps for each thread, such as its caches. asgiref 3.11 does not notice another thread.
-    In Celery's green pools, a thread inherits no variable, so in their place it gets only ours.
+    Python starts a thread without variables, and libraries count on that. With a copy of them all, the threads of a
+    task would share one Session of Flask-SQLAlchemy, and a thread that outlives its task would keep that task's tenant.
     """
     context = Context()
     for variable, value in copy_context().items():
-        name = variable.name
-        if name.startswith("greenworker_") or not (AS_IN_CELERY.is_set or name.startswith("asgiref.")):
+        if variable.name.startswith("greenworker_"):
             context.run(variable.set, value)
     return context
 

@@ -160,7 +160,7 @@ class Backend:
         """
 
     def install_context_inheritance(self) -> None:
-        """Make every new greenlet start with a copy of its spawner's ``contextvars``.
+        """Make every new greenlet start with ``context_for_thread``.
 
         Neither gevent nor eventlet does this by default. It puts the task's id on log lines from greenlets that the
         task spawns. Call once per process. Does nothing with native threads.

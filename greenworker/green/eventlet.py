@@ -289,7 +289,7 @@ def _own_hub() -> Iterator[None]:
 
 
 def inheriting_init(original: Callable[..., None]) -> Callable[..., None]:
-    """Wrap GreenThread.__init__ (spawn, spawn_after, GreenPool.spawn) to copy the current context."""
+    """Wrap GreenThread.__init__ (spawn, spawn_after, GreenPool.spawn) to pass on our variables."""
 
     def init(self: Any, parent: Any) -> None:
         original(self, parent)
@@ -299,7 +299,7 @@ def inheriting_init(original: Callable[..., None]) -> Callable[..., None]:
 
 
 def inheriting_spawn_n(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap greenthread._spawn_n (spawn_n, GreenPool.spawn_n, threading.Thread) to copy the current context."""
+    """Wrap greenthread._spawn_n (spawn_n, GreenPool.spawn_n, threading.Thread) to pass on our variables."""
 
     def spawn_n(seconds: float, func: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         timer, spawned = original(seconds, func, args, kwargs)

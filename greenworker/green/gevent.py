@@ -253,7 +253,7 @@ def _use_hub(hub: Any) -> Iterator[None]:
 
 
 def inherit_context(spawned: greenlet) -> None:
-    """Give the unstarted greenlet ``spawned`` a copy of the current context."""
+    """Give the unstarted greenlet ``spawned`` the worker's own context variables."""
     spawned.gr_context = context_for_thread()
 
 

@@ -122,7 +122,7 @@ class NativeBackend(Backend):
 
 
 def inherit_context() -> None:
-    """Make every new thread start with a copy of its starter's ``contextvars``, as green threads do."""
+    """Make every new thread start with ``context_for_thread``, as green threads do."""
     if sys.version_info >= (3, 14):
         inherit_context_in_threads()
         return

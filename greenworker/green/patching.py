@@ -477,16 +477,16 @@ def _is_exempt(module: str) -> bool:
 
 
 def inherit_context_in_threads() -> None:
-    """Make every new thread start with a copy of its starter's ``contextvars``.
+    """Make every new thread start with ``context_for_thread``, unless Python is set to let it inherit all variables.
 
-    Up to Python 3.13 a green thread inherits them from its greenlet. Later versions default to an empty context.
+    Up to Python 3.13 a green thread has the context of its greenlet. Later versions default to an empty context.
     """
     import threading  # neither of these may be imported before patching
 
     from greenworker.base.current import context_for_thread
 
     start: Any = threading.Thread.start
-    if sys.version_info < (3, 14) or hasattr(start, "greenworker_inherits"):
+    if sys.version_info < (3, 14) or sys.flags.thread_inherit_context or hasattr(start, "greenworker_inherits"):
         return
 
     @functools.wraps(start)

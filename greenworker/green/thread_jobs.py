@@ -48,6 +48,8 @@ def _patch(path: str, names: str, position: int) -> None:
 def _carrying(original: Any, position: int, keywords: frozenset[str]) -> Any:
     @functools.wraps(original)
     def hand_over(*args: Any, **kwargs: Any) -> Any:
+        if args and _is_interpreter_pool(args[0]):
+            return original(*args, **kwargs)
         arguments = list(args)
         if position < len(args):
             arguments[position] = _for_submitter(args[position])
@@ -58,13 +60,19 @@ def _carrying(original: Any, position: int, keywords: frozenset[str]) -> Any:
     return hand_over
 
 
+def _is_interpreter_pool(pool: object) -> bool:
+    """It inherits ``submit`` from ThreadPoolExecutor, but pickles its jobs, and a run cannot be pickled."""
+    module = sys.modules.get("concurrent.futures.interpreter")
+    return isinstance(pool, getattr(module, "InterpreterPoolExecutor", ()))
+
+
 def _for_submitter(job: Any) -> Any:
     is_tracked = callable(job) and current_run() is not None
     return for_current_task(functools.partial(_run_job, job) if is_tracked else job)
 
 
 def _run_job(job: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    from greenlet import getcurrent  # only green workers get here, and others need not load it
+    from greenlet import getcurrent  # a worker with native threads need not load it
 
     _running[sys._getframe()] = current_run(), getcurrent()
     try:
@@ -84,7 +92,7 @@ def job_stacks(run: object) -> list[list[Location]]:
 
 
 def other_thread_stacks(thread: int) -> list[list[Location]]:
-    """Like ``job_stacks``, in a process that runs one task in ``thread``, and whose pools are not patched."""
+    """Like ``job_stacks``, in a process that runs one task in ``thread``, so that all jobs are that task's."""
     stacks = all_thread_stacks(without=thread)
     return [locations_of(stack) for stack in stacks if any(map(_is_job_frame, stack))]
 

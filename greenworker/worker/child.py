@@ -60,7 +60,7 @@ from greenworker.green.cpu_wait import CoreWait, cpu_wait
 from greenworker.green.forking import MainInterrupter
 from greenworker.green.patching import call_when_imported
 from greenworker.green.stacks import thread_stack, with_coroutine
-from greenworker.green.thread_jobs import other_thread_stacks
+from greenworker.green.thread_jobs import attribute_jobs_to_submitters, other_thread_stacks
 from greenworker.integrations.django.limited_connections import retry_refused_connections
 from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.forking import close_django_connections, flush_libraries
@@ -161,6 +161,7 @@ class ChildWorker:
 
         if not (has_native_pool(settings) or is_patched()):  # as in green threads
             native.inherit_context()
+            attribute_jobs_to_submitters()
         self._timer = timer = HeapTimer(clock)
         self._handoff = engine.handoff(app)
         self._handoff.send_interim = partial(self.send, ReportKind.INTERIM)

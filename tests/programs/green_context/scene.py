@@ -8,13 +8,13 @@ from tests.support.polling import wait_until
 LIB = get_backend(POOL)
 LIB.install_context_inheritance()
 LIB.install_context_inheritance()
-task_id = contextvars.ContextVar("task_id", default=None)
-caches = contextvars.ContextVar("asgiref.local", default=None)  # which must not be inherited
+task_id = contextvars.ContextVar("greenworker_task_id", default=None)
+tenant = contextvars.ContextVar("tenant", default=None)  # which must not be inherited
 seen = {}
 
 
 def look(name):
-    seen[name] = caches.get() or task_id.get()
+    seen[name] = tenant.get() or task_id.get()
     task_id.set("changed by " + name)  # a copy: the parent must not see it
 
 
@@ -42,7 +42,7 @@ spawners["thread"] = lambda f, n: threading.Thread(target=f, args=(n,)).start()
 
 def task():
     task_id.set("one")
-    caches.set("those of the task")
+    tenant.set("that of the task")
     for name, spawn in spawners.items():
         spawn(look, name)
     wait_until(lambda: len(seen) == len(spawners), state=lambda: seen)

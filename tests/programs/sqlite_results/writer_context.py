@@ -10,7 +10,8 @@ from greenworker.protocol.results import SUCCESS, ResultMeta
 from tests.support.patched import POOL
 
 get_backend(POOL).install_context_inheritance()
-variable, seen, stored = contextvars.ContextVar("variable", default=None), [], threading.Event()
+variable = contextvars.ContextVar("greenworker_variable", default=None)
+seen, stored = [], threading.Event()
 results = SqliteResults(pathlib.Path(sys.argv[1]), ResultsOptions(create=True))
 results.start()
 variable.set("a task")
