@@ -36,7 +36,7 @@ class CeleryClient(App):
 
     has_builtin_tasks = False
     consumer_for_steps: Callable[[Any], Any]  # see WorkerFacade; only set in a worker
-    on_successor: Callable[[Any], None] = staticmethod(lambda request: None)  # set by CelerySettler or CeleryHandoff
+    on_successor: Callable[[Any], None] = staticmethod(lambda request: None)  # in a child, this tells the worker
     results_writer: Any = None  # the worker's DocumentWriter, if the result backend supports one
 
     def __init__(self, celery: Any, name: str) -> None:

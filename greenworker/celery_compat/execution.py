@@ -27,14 +27,12 @@ from celery.app.task import Context
 
 from greenworker.app.context import CURRENT
 from greenworker.broker.delivery import Delivery
-from greenworker.broker.publisher import Replacement
-from greenworker.broker.replacer import Addition, Fate
 from greenworker.broker.results.record import Record
 from greenworker.broker.results.store import BufferedResults
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.fast_path import FastTracer, count_accepted
 from greenworker.celery_compat.handoff import CeleryHandoff
-from greenworker.celery_compat.held_retries import HeldRetries
+from greenworker.celery_compat.publishing import send_postponed
 from greenworker.celery_compat.requests import CeleryRequest, exception_info
 from greenworker.celery_compat.results.backends import OUTAGE_TIMEOUT
 from greenworker.celery_compat.results.batched import document_writer
@@ -89,7 +87,10 @@ class CeleryExecutor(TaskExecutor):
         CURRENT.set(request)
         for before in hooks.before_run:
             before(request)
-        outcome = self._trace(cast(CeleryRequest, request), run)
+        request = cast(CeleryRequest, request)
+        outcome = self._trace(request, run)
+        if request.postponed:
+            send_postponed(request)
         for after in hooks.after_run:
             after(request, outcome)
         return outcome
@@ -188,11 +189,6 @@ class CelerySettler(Settler):
 
     app: CeleryClient
 
-    def __init__(self, **services: Any) -> None:
-        super().__init__(**services)
-        self._held = HeldRetries(self._replacer, self.timer)
-        self.app.on_successor = self._held.hold
-
     def settle(self, request: Request, outcome: Outcome) -> None:
         request = cast(CeleryRequest, request)
         if not request.trace.reported:
@@ -224,16 +220,6 @@ class CelerySettler(Settler):
     def _write(self, record: Record, stored: Callable[[], None]) -> None:
         record.stored = stored
         self.app.results_writer.store.writer.put(record)
-
-    def successors(self, request: Request) -> Sequence[Link]:
-        """Return the task's retry or replacement, to be published before the ack unless the message is requeued."""
-        state = cast(CeleryRequest, request).trace
-        successors = state.successors
-        state.successors = ()
-        return successors
-
-    def put_link(self, request: Request, entry: Addition | Replacement, done: Callable[[Fate], None]) -> None:
-        self._held.put(cast(CeleryRequest, request), entry, done)
 
     def open_chords(self) -> tuple[Chords, BufferedResults] | None:
         writer = self.app.results_writer
@@ -354,7 +340,7 @@ def _report_timeout(celery: Any, limit: float) -> None:
 
 
 class CeleryLinks(LinkBuilder):
-    """Builds no links, because Celery's code sends them. Only a task's retry or replacement is sent through here."""
+    """Builds no links, because Celery's code sends them. Only dead letters and requeued copies are sent here."""
 
     def of(self, request: Request, outcome: Outcome) -> list[Link]:
         return []

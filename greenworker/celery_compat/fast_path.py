@@ -33,7 +33,7 @@ from kombu.utils.encoding import safe_repr
 from kombu.utils.imports import symbol_by_name
 
 from greenworker.app.context import CURRENT
-from greenworker.celery_compat.requests import BEFORE_NEXT_STEP, CeleryRequest, has_own_call
+from greenworker.celery_compat.requests import CeleryRequest, has_own_call
 from greenworker.celery_compat.results.backends import NoBackend
 from greenworker.celery_compat.running_tasks import patch_stacks
 from greenworker.celery_compat.versions import reason_for_fallback
@@ -242,13 +242,7 @@ def _send_links(request: CeleryRequest, context: Any, value: Any) -> None:
     if context.chain:
         *rest, following = context.chain
         step = maybe_signature(following, app=app)
-        # The settler publishes after storing the result. If the process dies in between, only a redelivery helps.
-        settler_may_publish = request.acks_late and not step.subtask_type
-        token = BEFORE_NEXT_STEP.set(request if settler_may_publish else None)
-        try:
-            step.apply_async((value,), chain=rest, **options)
-        finally:
-            BEFORE_NEXT_STEP.reset(token)
+        step.apply_async((value,), chain=rest, **options)
 
 
 def _handle_exception(request: CeleryRequest, exc: Exception) -> tuple[Any, ExceptionInfo]:

@@ -1,18 +1,15 @@
 """Divides a Celery task between the worker and a child process, at the same point as Celery's prefork pool.
 
 The child runs the tracer: it sends the task's signals, calls its hooks, stores its result and sends its links. The
-worker keeps Celery's Request, so the child records the calls to its own copy and the worker repeats them. A retry, a
-replacement and a result that can be batched also go back to the worker, which settles them like a green task's.
+worker keeps Celery's Request, so the child records the calls to its own copy and the worker repeats them. A result that
+can be batched also goes back to the worker, which stores it like a green task's.
 """
 
 from __future__ import annotations
 
 import multiprocessing.util
-import pickle
 import signal
 import threading
-from contextlib import suppress
-from dataclasses import replace
 from time import monotonic
 from typing import Any, NamedTuple, cast
 
@@ -21,7 +18,6 @@ from celery.app.defaults import DEFAULTS
 from celery.app.task import Context
 from celery.signals import task_revoked
 from celery.worker.request import Request as BaseRequest
-from kombu.entity import Queue
 
 from greenworker.base.gc_threshold import restore_gc_threshold
 from greenworker.celery_compat.client import CeleryClient
@@ -32,9 +28,7 @@ from greenworker.celery_compat.results.batched import document_writer
 from greenworker.celery_compat.results.store import share_backend
 from greenworker.celery_compat.versions import reason_for_fallback
 from greenworker.errors import WorkerLostError
-from greenworker.execution.isolation.children.channel import Packed
-from greenworker.execution.isolation.children.handoff import Handoff, handoff_failure
-from greenworker.execution.links import Link
+from greenworker.execution.isolation.children.handoff import Handoff
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Revoked, Succeeded
 from greenworker.execution.request import Request
 from greenworker.protocol.display import RemoteValue, bounded_repr
@@ -52,8 +46,7 @@ class Failure(NamedTuple):
 class TraceReport(NamedTuple):
     """What running a task has left in the child's CeleryRequest, and in Celery's Request."""
 
-    trace: TraceState  # its successors lack their QueueSpecs, which are the worker's to make
-    queues: list[tuple[str, Any] | None]  # for each successor: its queue's name, and the kombu Queue if there is one
+    trace: TraceState
     calls: list[tuple[str, tuple[Any, ...]]]
     returned: tuple[str, str] | None  # the repr of the return value, and the name of its type
 
@@ -106,10 +99,8 @@ class CeleryHandoff(Handoff):
         request.celery.on_accepted(pid, monotonic())
         return {key: value for key, value in request.celery.request_dict.items() if key not in IN_MESSAGE}
 
-    def receive_interim(self, request: Request, state: TraceReport) -> None:
-        request = cast(CeleryRequest, request)
-        request.trace.successors = self._successors(request, state)
-        self.app.on_successor(request)
+    def note_successor(self, request: Request) -> None:
+        cast(CeleryRequest, request).note_successor()
 
     def note_sigterm_handler(self, request: Request) -> None:
         cast(CeleryRequest, request).has_handled_sigterm = True
@@ -121,7 +112,6 @@ class CeleryHandoff(Handoff):
             _report_survived_terminate(request, outcome)
             return outcome
         trace = state.trace
-        trace.successors = self._successors(request, state)
         request.trace = trace
         for name, args in state.calls:
             args = tuple(exception_info(*each) if isinstance(each, Failure) else each for each in args)  # noqa: PLW2901
@@ -134,19 +124,6 @@ class CeleryHandoff(Handoff):
             return Rejected(str(outcome.error), trace.requeue)
         return outcome if state.returned is None else Succeeded(RemoteValue(*state.returned))
 
-    def _successors(self, request: CeleryRequest, state: TraceReport) -> tuple[Link, ...]:
-        """Return the successors in a report. Those of an earlier report stay, because they may be on their way."""
-        known = request.trace.successors
-        reported = tuple(map(self._with_queue, state.trace.successors, state.queues))
-        return known + reported[len(known) :]
-
-    def _with_queue(self, link: Link, queue: tuple[str, Any] | None) -> Link:
-        if queue is None:
-            return link
-        name, entity = queue
-        spec = self.app.declared_queue_spec(entity) if isinstance(entity, Queue) else self.app.queue_spec(name)
-        return replace(link, outgoing=replace(link.outgoing, queue=spec))
-
     def crashed(self, request: Request, reason: str) -> Outcome:
         """See Handoff. The settler reports this to Celery's Request, which applies ``reject_on_worker_lost``."""
         return Failed(WorkerLostError(reason), "")
@@ -154,7 +131,7 @@ class CeleryHandoff(Handoff):
     def start_child(self, index: int) -> None:
         app, celery = self.app, self.app.celery
         restore_gc_threshold()
-        app.on_successor = self._send_successors
+        app.on_successor = lambda request: self.announce_successor()
         for process in billiard.current_process(), multiprocessing.current_process():
             vars(process).update(_name=f"ForkPoolWorker-{index + 1}", _identity=(index + 1,), index=index)
         # What billiard does in a prefork child. Celery, kombu and projects reset their connection pools in these.
@@ -182,20 +159,8 @@ class CeleryHandoff(Handoff):
             request.trace.result_repr = request.result_repr(outcome.value)
             returned = bounded_repr(outcome.value), type(outcome.value).__name__
             outcome = Succeeded(None)
-        trace = request.trace
-        trace.successors, queues = _without_queues(trace.successors)
-        try:
-            if trace.successors:
-                pickle.dumps(trace.successors)
-        except Exception as exc:  # the task may have put anything into their headers
-            return handoff_failure(request, exc), None
-        return outcome, TraceReport(trace, queues, request.celery.calls if request.has_celery_request else [], returned)
-
-    def _send_successors(self, request: CeleryRequest) -> None:
-        """Give the worker a task's retry now, because prefork would have sent it, whatever becomes of this process."""
-        links, queues = _without_queues(request.trace.successors)
-        with suppress(Exception):  # ``report`` fails in the same way, and says why
-            self.send_interim(TraceReport(TraceState(successors=links), queues, [], None))
+        calls = request.celery.calls if request.has_celery_request else []
+        return outcome, TraceReport(request.trace, calls, returned)
 
 
 def _report_survived_terminate(request: CeleryRequest, outcome: Outcome) -> None:
@@ -206,15 +171,6 @@ def _report_survived_terminate(request: CeleryRequest, outcome: Outcome) -> None
     signum = stopping.signum if isinstance(stopping, Revoked) else None
     fields = {"terminated": True, "signum": signum or signal.SIGTERM, "expired": False}
     task_revoked.send(request.task.celery, request=Context(request.celery.request_dict), **fields)
-
-
-def _without_queues(links: tuple[Link, ...]) -> tuple[tuple[Link, ...], list[tuple[str, Any] | None]]:
-    """Return the two parts of successors that TraceReport has."""
-    if not links:
-        return (), []
-    specs = [link.outgoing.queue for link in links]
-    queues = [None if spec is None else (spec.name, Packed(spec.kombu_queue)) for spec in specs]
-    return tuple(replace(link, outgoing=replace(link.outgoing, queue=None)) for link in links), queues
 
 
 def _has_own_request(request: CeleryRequest) -> bool:

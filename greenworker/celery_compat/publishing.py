@@ -4,11 +4,8 @@ Every way of sending in Celery, including canvas, publishes through the producer
 worker, that is a ProducerProxy. Celery's client still builds the messages and sends its publish signals.
 
 * A task message is published immediately, batched with others. The call returns once the broker has confirmed it.
-* A message with the running task's id (a retry or replacement) is published by the settler after the run's state is
-  stored, as for a native App. Otherwise the next run could finish first and have its state overwritten, and a time
-  limit could lose the retry during an outage. But a retry with ``throw=False`` is published at once, because its task
-  goes on, and the process may die. For other runs that do not end soon, see ``held_retries``.
-* So is the next step of a late-acked task's chain on the fast path, which then shares a batch with the task's ack.
+* So is a message with the running task's id (a retry or replacement), as in Celery: if the task was acked early, a kill
+  would lose a message that the worker still held. From then on, the task no longer fails with its worker.
 * Events go into the worker's event buffer, which never blocks a task.
 * Everything else uses the project's own producer and is retried while the broker is unavailable. So do tasks and events
   if greenworker's publisher cannot serve the project (``ProducerFactory.use_publisher``).
@@ -16,11 +13,10 @@ worker, that is a ProducerProxy. Celery's client still builds the messages and s
 
 from __future__ import annotations
 
+import logging
 import math
-import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial, wraps
 from typing import Any
@@ -35,11 +31,11 @@ from greenworker.app.context import CURRENT
 from greenworker.app.limits import BUILTIN_PREFIX
 from greenworker.app.send import outages
 from greenworker.base.observations import report_swallowed
+from greenworker.broker.publisher import Outgoing
 from greenworker.celery_compat.broker_pools import share_broker_pools
 from greenworker.celery_compat.client import CeleryClient, is_task, outgoing_task
-from greenworker.celery_compat.requests import BEFORE_NEXT_STEP, own_request
+from greenworker.celery_compat.requests import CeleryRequest, own_request
 from greenworker.errors import AppError, BrokerError
-from greenworker.execution.links import Link
 from greenworker.execution.request import current_request
 from greenworker.protocol import events
 from greenworker.protocol.debounce import CALLED_BY
@@ -47,9 +43,9 @@ from greenworker.protocol.display import MAX_REPR_CHARS
 from greenworker.protocol.redaction import is_redacted
 from greenworker.settings.urls import broker_of
 
+logger = logging.getLogger(__name__)
+
 _WORKER_FIELDS = frozenset({"type", "hostname", "pid", "clock", "utcoffset"})  # the worker adds these to every event
-THROW_POSITION = 3  # among the arguments of Task.retry
-_SENDS_AT_ONCE = ContextVar("sends_at_once", default=False)  # true inside ``retry(throw=False)``
 
 
 def install_producers(app: CeleryClient) -> None:
@@ -60,22 +56,8 @@ def install_producers(app: CeleryClient) -> None:
     app.celery.events.default_dispatcher = producers.default_dispatcher
     amqp = app.celery.amqp
     amqp.create_task_message = partial(_create_message, amqp.create_task_message)
-    BaseTask.retry = _noting_throw(BaseTask.retry)
     BaseTask.on_replace = _noting_replacement(BaseTask.on_replace)
     BaseTask.replace = _noting_replacement(BaseTask.replace)  # for a class whose on_replace sends by itself
-
-
-def _noting_throw(original: Callable[..., Any]) -> Callable[..., Any]:
-    @wraps(original)
-    def retry(self: Any, *args: Any, **options: Any) -> Any:
-        throws = args[THROW_POSITION] if len(args) > THROW_POSITION else options.get("throw", True)
-        token = _SENDS_AT_ONCE.set(not throws)
-        try:
-            return original(self, *args, **options)
-        finally:
-            _SENDS_AT_ONCE.reset(token)
-
-    return retry
 
 
 def _noting_replacement(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -96,8 +78,23 @@ def _note_successor(task_id: str | None) -> None:
     """If ``task_id`` is that of the running task, tell the worker that it has sent its retry or replacement."""
     request = own_request(task_id)
     if request is not None:
-        request.continued_at = min(request.continued_at, time.monotonic())
-        request.task.app.on_successor(request)
+        request.note_successor()
+
+
+def _send_successor(request: CeleryRequest, outgoing: Outgoing) -> None:
+    """Publish a retry or replacement. It is all that remains of the task, so no time limit cuts the wait short."""
+    with nullcontext() if request.limits is None else request.limits.paused():
+        outages.publish_patiently(request.task.app.publisher, outgoing)
+    request.note_successor()
+
+
+def send_postponed(request: CeleryRequest) -> None:
+    """Publish the successors that had to wait for the end of the run's transaction."""
+    for outgoing in request.postponed:
+        try:
+            _send_successor(request, outgoing)
+        except (AppError, BrokerError) as exc:  # the run is over, so there is no caller to raise this in
+            logger.error("Task %s: its retry or replacement is lost, so send the task again: %s", request, exc)
 
 
 def _create_message(create: Callable[..., Any], task_id: str, name: str, *args: Any, **options: Any) -> Any:
@@ -211,22 +208,18 @@ class ProducerProxy:
         outgoing = outgoing_task(self._app, body, **options)
         if outgoing.exchange:  # as in Celery, an exchange without a bound queue is not an error
             outgoing = replace(outgoing, mandatory=False)
-        task_id: Any = options.get("correlation_id")
-        request = own_request(task_id) or BEFORE_NEXT_STEP.get()
-        if request is None or _SENDS_AT_ONCE.get():
-            try:
+        request = own_request(options.get("correlation_id"))
+        try:
+            if request is None:
                 outages.publish(self._app.publisher, [outgoing], self._app.outage_timeout)
-                _note_successor(task_id)
-                return
-            except BrokerError as exc:
-                raise OperationalError(str(exc)) from exc
-            except AppError:  # the task's transaction holds a pooler's last connection, so a retry goes after the run
-                if request is None:
-                    raise
-        name = outgoing.envelope.headers.get("task", request.message.task)
-        request.trace.successors = (*request.trace.successors, Link(task_id, name, outgoing))
-        if BEFORE_NEXT_STEP.get() is None:
-            _note_successor(task_id)
+            else:
+                _send_successor(request, outgoing)
+        except BrokerError as exc:
+            raise OperationalError(str(exc)) from exc
+        except AppError:  # the task's transaction holds a pooler's last connection
+            if request is None:
+                raise
+            request.postponed = (*request.postponed, outgoing)
 
     def _publish_with_kombu(self, body: Any, options: Mapping[str, Any]) -> Any:
         timeout = self._app.outage_timeout

@@ -12,8 +12,8 @@ import inspect
 import json
 import math
 import signal
+import time
 from collections.abc import Callable, Mapping
-from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -34,21 +34,15 @@ from greenworker.app.task import Task
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.consumer.handlers import ReceivedMessage
 from greenworker.errors import StopTask
+from greenworker.execution.inflight import RETRY_SENT
 from greenworker.execution.request import Request, Stage, cache_run_options
 from greenworker.protocol.message import Envelope, TaskMessage, as_sent, embed, encode_task
 from greenworker.protocol.waiting import WAITING_SINCE
 
 if TYPE_CHECKING:
-    from concurrent.futures import Future
-
     from greenworker.broker.publisher import Outgoing
-    from greenworker.broker.replacer import Fate
     from greenworker.broker.results.record import Record
     from greenworker.execution.executor import StartLimits
-    from greenworker.execution.links import Link
-
-BEFORE_NEXT_STEP: ContextVar[CeleryRequest | None] = ContextVar("before_next_step", default=None)
-"""While the next step of a chain is being sent: the request whose settler is to publish it."""
 
 
 class CeleryTask(Task):
@@ -96,7 +90,6 @@ class TraceState:
     * ``record``: the result for the settler to store (``results/batched``).
     * ``uncounted``: it has succeeded, and the settler is to count it as a part of its chord.
     * ``result_repr``: Celery's text for the return value, if it has been made.
-    * ``successors``: the task's retry, replacement or next step, for the settler to publish (``publishing``).
     """
 
     reported: bool = False
@@ -104,7 +97,6 @@ class TraceState:
     record: Record | None = None
     uncounted: bool = False
     result_repr: str | None = None
-    successors: tuple[Link, ...] = ()
 
 
 class CeleryRequest(Request):
@@ -115,7 +107,7 @@ class CeleryRequest(Request):
     * ``has_handled_sigterm``: a terminate was left to the task's own handler, in its child.
     * ``start_limits``: starts the time limits. Set by the executor until the run reaches the task body.
     * ``on_fast_path``: it runs without Celery's tracer (``fast_path``), from task_prerun until after task_postrun.
-    * ``fates``: the successors that are being published, if the worker holds their only copy (``held_retries``).
+    * ``postponed``: a retry or replacement that cannot be sent before the run has ended (``publishing``).
     """
 
     __slots__ = (
@@ -124,9 +116,9 @@ class CeleryRequest(Request):
         "_celery_context",
         "announced",
         "continued_at",
-        "fates",
         "has_handled_sigterm",
         "on_fast_path",
+        "postponed",
         "start_limits",
         "trace",
     )
@@ -139,7 +131,7 @@ class CeleryRequest(Request):
         self.start_limits: StartLimits | None = None
         self.trace = TraceState()
         self.continued_at = math.inf
-        self.fates: dict[Outgoing, Future[Fate]] | None = None
+        self.postponed: tuple[Outgoing, ...] = ()
         self._celery: Any = None
         self._celery_context: Any = None
 
@@ -151,7 +143,15 @@ class CeleryRequest(Request):
 
     @property
     def has_successor(self) -> bool:
-        return self.fates is not None
+        return self.continued_at < math.inf and self.delivery.settled is not None
+
+    def note_successor(self) -> None:
+        """Record that the task's retry or replacement is on the broker, so that no crash or stop calls its errbacks."""
+        self.continued_at = min(self.continued_at, time.monotonic())
+        entry = self.inflight
+        if entry is not None:
+            entry.mark(RETRY_SENT)
+        self.task.app.on_successor(self)
 
     @property
     def soft_time_limit(self) -> float | None:

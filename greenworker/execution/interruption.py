@@ -17,7 +17,8 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -138,6 +139,15 @@ class TimeLimits:
             if self.due_at != NEVER and self._settle_at == NEVER:
                 self.due_at = min(self._soft_at, self._hard_at)
         self._pauses -= 1
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Stop the limits' clock during the block."""
+        self.pause()
+        try:
+            yield
+        finally:
+            self.resume()
 
     def raise_due(self, *, locking: bool = False) -> None:
         """Raise the limit that is due, if any. The calling greenlet must be the body's.

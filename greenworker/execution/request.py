@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 from greenworker.app.context import CURRENT, TaskContext
@@ -102,6 +103,8 @@ class RunningLimits(Protocol):
     due_at: float
 
     def end(self) -> None: ...
+
+    def paused(self) -> AbstractContextManager[None]: ...
 
     def raise_due(self, *, locking: bool = False) -> None: ...
 

@@ -99,9 +99,6 @@ class Disposal(enum.Enum):
     LOST = "cannot be requeued, because it was acked early"
 
 
-# The outcomes after which another message takes the task's place. Celery's Task.replace ends by raising Ignore.
-_REPLACED = (Retried, Ignored)
-
 # For each outcome: the disposal with a late ack, and with an early ack.
 RULES: Mapping[type[Outcome], tuple[Disposal, Disposal]] = {
     Succeeded: (Disposal.ACK, Disposal.ACK),
@@ -118,9 +115,8 @@ RULES: Mapping[type[Outcome], tuple[Disposal, Disposal]] = {
 class Settler:
     """Takes finished requests through the steps above, and disposes of messages that do not run here.
 
-    A subclass may override ``settle`` and ``refuse`` to act first, and ``prepare_result``, ``successors`` and
-    ``put_link`` to change what is stored and published. It may use ``app``, ``results`` and ``timer``. The order of the
-    steps is fixed.
+    A subclass may override ``settle`` and ``refuse`` to act first, and ``prepare_result`` to change what is stored.
+    It may use ``app``, ``results`` and ``timer``. The order of the steps is fixed.
     """
 
     def __init__(
@@ -178,14 +174,11 @@ class Settler:
         if request.message.linked:
             links = self._links.of(request, outcome)
         if acked:  # the prefetch limit does not cover acked messages, so they need backpressure of their own
-            is_replaced = type(outcome) in _REPLACED
+            is_replaced = type(outcome) is Retried
             continues_workflow = links and outcome.error is None
             if is_replaced or continues_workflow:
                 self._replacer.wait_for_capacity()
         write_result = self.prepare_result(request, outcome, links)
-        successors = self.successors(request)
-        if successors:
-            links = successors
 
         # Nearly every task has nothing to publish, and takes a fast path that saves the generator's 2 microseconds.
         has_nothing_to_publish = disposal is Disposal.ACK and not links
@@ -252,10 +245,6 @@ class Settler:
         if links:
             meta.children = children(links)
         return partial(self.results.store, meta)
-
-    def successors(self, request: Request) -> Sequence[Link]:
-        """Return messages that the task itself has prepared. If any, step 4 publishes them instead of its links."""
-        return ()
 
     def open_chords(self) -> tuple[Chords, BufferedResults] | None:
         """Return what ends chords and the store that counts their parts, or None if the settler does not count."""
@@ -368,7 +357,7 @@ class Settler:
                 entry = Addition(delivery, link.outgoing)
             else:
                 entry = Replacement(delivery, link.outgoing)
-            fate = yield partial(self.put_link, request, entry)
+            fate = yield partial(self._replacer.put, entry)
             if fate is Fate.DROPPED:
                 waited = yield from self._await_redelivery(request, delivery)
                 links = [dataclasses.replace(each, outgoing=each.outgoing.later(waited)) for each in links]
@@ -378,10 +367,6 @@ class Settler:
                 self._links.fail_unsendable(request, link)
                 self._abandon_chain(request.message, link)
             links = links[1:]
-
-    def put_link(self, request: Request, entry: Addition | Replacement, done: Callable[[Fate], None]) -> None:
-        """Start publishing one of the request's links. See ``Replacer.put``."""
-        self._replacer.put(entry, done)
 
     def _abandon_chain(self, message: TaskMessage, unsendable: Link) -> None:
         """If ``unsendable`` is the next step of the chain of ``message``, fail the steps after it, and their chord."""

@@ -18,7 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from itertools import takewhile
@@ -164,7 +164,7 @@ class ChildWorker:
             attribute_jobs_to_submitters()
         self._timer = timer = HeapTimer(clock)
         self._handoff = engine.handoff(app)
-        self._handoff.send_interim = partial(self.send, ReportKind.INTERIM)
+        self._handoff.announce_successor = partial(self.send, ReportKind.SUCCESSOR_SENT)
         releases = worker_releases(settings, timer, limits=True, keep_connections=self._handoff.closes_connections)
         self.coroutines = MainThreadRunner(native.BACKEND, None, around=releases.for_coroutines)
         app.use_worker(self.coroutines.run, self._send_event, operator.call)
@@ -217,9 +217,9 @@ class ChildWorker:
         if not isolation.modes.has_green_tasks:
             return
         if uses_django() and not registry.is_off("django"):
-            retry_refused_connections(self._pause, isolation.pool_has_sessions)
+            retry_refused_connections(self.pause, isolation.pool_has_sessions)
         if worker.baseline.is_prefork and not registry.is_off("sqlalchemy"):
-            start_guard = partial(refusal_guard.start_in_child, isolation.database_times, self._timer, self._pause)
+            start_guard = partial(refusal_guard.start_in_child, isolation.database_times, self._timer, self.pause)
             call_when_imported("sqlalchemy.engine", start_guard)
 
     def run_in_context(self, job: Job) -> None:
@@ -281,8 +281,8 @@ class ChildWorker:
         return time.process_time() - self._cpu_at_start
 
     @contextmanager
-    def _pause(self) -> Iterator[None]:
-        """Leave a wait for a full database server out of the run's time limits and figures."""
+    def pause(self) -> Iterator[None]:
+        """Leave a wait, as for a full database server, out of the run's time limits and figures."""
         run = self._current
         if run is None or self._is_paused or threading.get_native_id() != self._main_thread:
             yield
@@ -466,6 +466,9 @@ class ChildRun:
         sends_links = request.has_succeeded and request.message.linked
         if self._has_limits or request.stopping is not None or sends_links:
             self._child.send(ReportKind.BODY_ENDED, request.has_succeeded)
+
+    def paused(self) -> AbstractContextManager[None]:
+        return self._child.pause()
 
     def raise_due(self, *, locking: bool = False) -> None:
         """Do nothing: there is no watchdog here."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
 
 from greenworker.base.clock import backoff
 from greenworker.broker.publisher import Outgoing, Publisher
@@ -17,6 +18,7 @@ from greenworker.errors import PublishError
 logger = logging.getLogger(__name__)
 
 TASK_PUBLISH_TIMEOUT = 300.0  # seconds; well below RabbitMQ's 30-minute limit for acking a task's message
+PATIENT_TIMEOUT = 86_400.0  # seconds; a socket does not accept infinity
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
 WARN_AFTER = 5.0  # seconds of retries
 
@@ -39,7 +41,19 @@ def publish(publisher: Publisher, messages: Iterable[Outgoing], timeout: float |
             remaining = list(exc.unpublished or remaining)
             raise
 
-    retry(publish_rest, lambda exc: isinstance(exc, PublishError) and exc.temporary, timeout)
+    retry(publish_rest, _is_temporary_refusal, timeout)
+
+
+def publish_patiently(publisher: Publisher, message: Outgoing) -> None:
+    """Publish ``message``, even if an outage lasts for hours. Raises the same errors as ``Publisher.publish``.
+
+    A refusal gets only the usual time, because a full queue may be waiting for the caller's slot.
+    """
+    retry(partial(publisher.publish, [message], PATIENT_TIMEOUT), _is_temporary_refusal, TASK_PUBLISH_TIMEOUT)
+
+
+def _is_temporary_refusal(exc: Exception) -> bool:
+    return isinstance(exc, PublishError) and exc.temporary
 
 
 def retry[Value](call: Callable[[], Value], is_outage: Callable[[Exception], bool], timeout: float | None) -> Value:

@@ -79,12 +79,12 @@ ROWS = (
     Row(
         name="celery_retry",
         kind=Kind.BUILT_IN,
-        change="`Task.retry`, `replace` and `on_replace` tell the worker how the task goes on.",
-        reason="A retry is sent at once only if its task goes on, and a replaced task is not lost with its worker.",
-        loss="A retry with `throw=False` is lost if its process dies before the task ends",
+        change="`Task.replace` and `on_replace` tell the worker that the task has been replaced.",
+        reason="A replaced task is not lost with its worker.",
+        loss="A task that a workflow has replaced fails if its worker dies before the task ends",
         code="celery_compat/publishing.py",
         tested=CELERY,
-        patches={"celery.app.task:Task": "on_replace replace retry"},
+        patches={"celery.app.task:Task": "on_replace replace"},
     ),
     Row(
         name="celery_pools",

@@ -5,7 +5,7 @@ notifications, from ``async_backends``.
 
 While the backend is unavailable, finished tasks wait for it in their slots, because their messages are still unacked
 or, with early acks, they hold the only copy of the result. ``Outage`` coordinates their retries. The state RETRY is
-dropped instead: the task's retry is sent after it, and with an early ack, it would be lost with the worker.
+dropped instead: the task's retry is on its way, and a late write could overwrite the state of that run.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from celery.backends.base import Backend
 from celery.exceptions import Reject, TimeoutError
 
 from greenworker.base.observations import report_result_wait
-from greenworker.celery_compat.held_retries import MAX_HOLD
 from greenworker.celery_compat.requests import own_request
 from greenworker.protocol.results import READY_STATES, RETRY
 
@@ -36,6 +35,7 @@ MAX_ATTEMPT_DURATION = 30.0  # seconds; if no attempt has failed for longer, no 
 PROBE_ID = "00000000-0000-0000-0000-000000000000"  # some backends accept only UUIDs
 MAX_FAILURES = 3  # if one result fails this often while others are stored, it is not an outage
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.01, 0.5  # seconds between polls for a result
+MIN_RUN_TIME = 0.1  # seconds; a retry hardly ends sooner after it was sent, so its state is not worth a read
 TABLES_TIMEOUT = 10.0  # seconds; Celery retries for half as long
 
 OUTAGE_TIMEOUT: ContextVar[float] = ContextVar("greenworker_outage_timeout", default=300.0)
@@ -208,9 +208,9 @@ class SharedBackend(Backend):  # type: ignore[misc]
         """Return whether a run has gone on for so long that its retry has already ended, or has been revoked."""
         request = own_request(task_id)
         read = getattr(self, "_get_task_meta_for", None)
-        if request is None or read is None or request.acks_late:
+        if request is None or read is None:
             return False
-        if time.monotonic() - request.continued_at < MAX_HOLD:
+        if time.monotonic() - request.continued_at < MIN_RUN_TIME:
             return False
         meta = self.outage.try_once(partial(_without_retries(read), task_id))
         return meta is not None and meta["status"] in READY_STATES

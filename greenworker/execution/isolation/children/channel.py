@@ -73,7 +73,7 @@ class ReportKind(enum.IntEnum):
     OBSERVED = 6  # with the job's number and an Observation
     PAUSED = 7  # the time limits stop while the run waits for a full database server
     RESUMED = 8  # with the seconds that the body has had so far
-    INTERIM = 9  # with a state for Handoff.receive_interim, which cannot wait until the child is DONE
+    SUCCESSOR_SENT = 9  # the task has sent its retry or replacement, so it is not lost if the worker dies
     HANDLING = 10  # the project's handler for SIGTERM has taken a termination, so the task may go on
 
 

@@ -29,7 +29,7 @@ class Handoff:
 
     def __init__(self, app: App) -> None:
         self.app = app
-        self.send_interim: Callable[[Any], None] = lambda state: None  # set in a child: see ReportKind.INTERIM
+        self.announce_successor: Callable[[], None] = lambda: None  # set in a child: see ReportKind.SUCCESSOR_SENT
 
     # --- in the worker ------------------------------------------------------------------------------------------
 
@@ -40,8 +40,8 @@ class Handoff:
     def export(self, request: Request, pid: int) -> Any:
         """Prepare a request for running in process ``pid``. Return the state that ``restore`` gets there."""
 
-    def receive_interim(self, request: Request, state: Any) -> None:
-        """Take what the child has passed to ``send_interim`` while the task is still running."""
+    def note_successor(self, request: Request) -> None:
+        """Note that the task, which is still running, has sent its retry or replacement."""
 
     def note_sigterm_handler(self, request: Request) -> None:
         """Note that the task's own handler for SIGTERM has taken a terminate."""

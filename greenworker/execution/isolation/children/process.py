@@ -171,8 +171,8 @@ class ChildProcess:
                     self._start_limits(request, value)
             elif kind == ReportKind.HANDLING:
                 self._leave_to_handler(request)
-            elif kind == ReportKind.INTERIM:
-                self._services.handoff.receive_interim(request, value)
+            elif kind == ReportKind.SUCCESSOR_SENT:
+                self._services.handoff.note_successor(request)
             else:
                 self._on_report(kind, value)
 
