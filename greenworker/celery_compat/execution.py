@@ -11,7 +11,6 @@ from __future__ import annotations
 import functools
 import logging
 import os
-import signal
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -197,6 +196,9 @@ class CelerySettler(Settler):
 
     def _report(self, request: CeleryRequest, outcome: Outcome) -> Outcome:
         """Report an outcome to Celery's Request, unless that would fail a task that has succeeded or has a retry."""
+        was_cleaning_up = isinstance(outcome, Requeued) and request.is_revoke_reported and not request.has_succeeded
+        if was_cleaning_up:
+            outcome = Revoked("terminated")
         is_lost = isinstance(outcome, Requeued) and request.delivery.settled is not None
         if is_lost and request.has_successor:
             return Ignored()
@@ -283,13 +285,10 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
             _report_timeout(celery, limit)
             if request.trace.requeue is not None:
                 return Rejected(f"its time limit of {limit:g} s was exceeded", request.trace.requeue)
-        case Revoked(reason, named):
-            terminated = reason == "terminated"
-            expired = reason == "expired"
-            signum = (named or signal.SIGTERM) if terminated else None
-            celery._announce_revoked(reason, terminated, signum, expired)
-            if terminated or abandoned_by(request.message, outcome):
-                _revoke_workflow(request, reason, call_errbacks=terminated)
+        case Revoked(reason):
+            request.report_revoked(outcome)
+            if abandoned_by(request.message, outcome):
+                _revoke_chain(request, reason)
         case Requeued(terminated=False) if request.delivery.settled is not None:
             OUTAGE_TIMEOUT.set(0.0)  # a shutdown has no time to wait for an unavailable result backend
             lost = "The worker stopped while the task was running, and its message had been acked early"
@@ -308,14 +307,16 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
     return outcome
 
 
-def _revoke_workflow(request: CeleryRequest, reason: str, *, call_errbacks: bool) -> None:
-    """Pass a revoke on to the rest of the task's chain. Celery does that only for failures."""
-    if not (request.message.chain or request.message.errbacks):
-        return
+def _revoke_chain(request: CeleryRequest, reason: str) -> None:
+    """Pass a revoke on to the rest of the task's chain, which Celery leaves pending.
+
+    No errback is called: it might place elsewhere the order that a user has just cancelled.
+    """
     context = Context(request.tracer_request(), chord=None)  # the task itself is counted already
     exc = celery_errors.TaskRevokedError(reason)
     stores = request.celery.store_errors
-    request.task.celery.backend.mark_as_failure(request.id, exc, None, context, stores, call_errbacks, REVOKED)
+    backend = request.task.celery.backend
+    backend.mark_as_failure(request.id, exc, None, context, stores, call_errbacks=False, state=REVOKED)
 
 
 def _report_timeout(celery: Any, limit: float) -> None:

@@ -7,6 +7,7 @@ can be batched also goes back to the worker, which stores it like a green task's
 
 from __future__ import annotations
 
+import logging
 import multiprocessing.util
 import signal
 import threading
@@ -15,8 +16,6 @@ from typing import Any, NamedTuple, cast
 
 import billiard
 from celery.app.defaults import DEFAULTS
-from celery.app.task import Context
-from celery.signals import task_revoked
 from celery.worker.request import Request as BaseRequest
 
 from greenworker.base.gc_threshold import restore_gc_threshold
@@ -32,6 +31,8 @@ from greenworker.execution.isolation.children.handoff import Handoff
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Revoked, Succeeded
 from greenworker.execution.request import Request
 from greenworker.protocol.display import RemoteValue, bounded_repr
+
+logger = logging.getLogger(__name__)
 
 IN_MESSAGE = frozenset({"args", "kwargs", "callbacks", "errbacks", "chain", "chord"})  # the child decodes these itself
 
@@ -102,14 +103,22 @@ class CeleryHandoff(Handoff):
     def note_successor(self, request: Request) -> None:
         cast(CeleryRequest, request).note_successor()
 
-    def note_sigterm_handler(self, request: Request) -> None:
-        cast(CeleryRequest, request).has_handled_sigterm = True
+    def allows_cleanup(self, outcome: Outcome) -> bool:
+        """See Handoff. Prefork only sends the signal that the command names. ``terminate_task`` names none."""
+        return isinstance(outcome, Revoked) and outcome.signum not in (None, signal.SIGKILL)
+
+    def report_terminated(self, request: Request, outcome: Revoked) -> None:
+        request = cast(CeleryRequest, request)
+        thread = threading.Thread(target=_report_terminated, args=(request, outcome), name="terminated", daemon=True)
+        thread.start()
+        request.revoke_reporter = thread
 
     def conclude(self, request: Request, outcome: Outcome, state: TraceReport | None) -> Outcome:
         request = cast(CeleryRequest, request)
         request.on_fast_path = False
+        if request.revoke_reporter is not None:
+            request.revoke_reporter.join()  # it takes no longer than the slot would need for the same writes
         if state is None:
-            _report_survived_terminate(request, outcome)
             return outcome
         trace = state.trace
         request.trace = trace
@@ -119,7 +128,6 @@ class CeleryHandoff(Handoff):
                 getattr(request.celery, name)(*args)
             elif args[0] or _has_own_request(request):
                 request.celery.on_success(args)
-        _report_survived_terminate(request, outcome)
         if trace.requeue is not None and not isinstance(outcome, Rejected):
             return Rejected(str(outcome.error), trace.requeue)
         return outcome if state.returned is None else Succeeded(RemoteValue(*state.returned))
@@ -163,14 +171,13 @@ class CeleryHandoff(Handoff):
         return outcome, TraceReport(request.trace, calls, returned)
 
 
-def _report_survived_terminate(request: CeleryRequest, outcome: Outcome) -> None:
-    """Send task_revoked for a task that was terminated, but has ended in another way, as after its SIGTERM handler."""
-    stopping = request.stopping
-    if isinstance(outcome, Revoked) or not (request.has_handled_sigterm or isinstance(stopping, Revoked)):
+def _report_terminated(request: CeleryRequest, outcome: Revoked) -> None:
+    try:
+        request.report_revoked(outcome)
+    except Exception as exc:  # backends let their drivers' exceptions through
+        logger.error("Task %s was terminated, but will not be REVOKED before it ends: %r", request, exc)
         return
-    signum = stopping.signum if isinstance(stopping, Revoked) else None
-    fields = {"terminated": True, "signum": signum or signal.SIGTERM, "expired": False}
-    task_revoked.send(request.task.celery, request=Context(request.celery.request_dict), **fields)
+    request.leave_inflight()  # or after a crash, it would be failed as lost, which calls its errbacks
 
 
 def _has_own_request(request: CeleryRequest) -> bool:

@@ -40,9 +40,12 @@ from greenworker.protocol.message import Envelope, TaskMessage, as_sent, embed, 
 from greenworker.protocol.waiting import WAITING_SINCE
 
 if TYPE_CHECKING:
+    from threading import Thread
+
     from greenworker.broker.publisher import Outgoing
     from greenworker.broker.results.record import Record
     from greenworker.execution.executor import StartLimits
+    from greenworker.execution.outcome import Revoked
 
 
 class CeleryTask(Task):
@@ -104,7 +107,8 @@ class CeleryRequest(Request):
 
     * ``announced``: Celery's strategy has logged the message and sent task_received.
     * ``continued_at``: when the body sent its retry or replacement (monotonic).
-    * ``has_handled_sigterm``: a terminate was left to the task's own handler, in its child.
+    * ``is_revoke_reported``: ``report_revoked`` has succeeded.
+    * ``revoke_reporter``: the thread that calls that while a terminated task cleans up in its child.
     * ``start_limits``: starts the time limits. Set by the executor until the run reaches the task body.
     * ``on_fast_path``: it runs without Celery's tracer (``fast_path``), from task_prerun until after task_postrun.
     * ``postponed``: a retry or replacement that cannot be sent before the run has ended (``publishing``).
@@ -116,9 +120,10 @@ class CeleryRequest(Request):
         "_celery_context",
         "announced",
         "continued_at",
-        "has_handled_sigterm",
+        "is_revoke_reported",
         "on_fast_path",
         "postponed",
+        "revoke_reporter",
         "start_limits",
         "trace",
     )
@@ -127,7 +132,8 @@ class CeleryRequest(Request):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.announced = self.on_fast_path = self.has_handled_sigterm = False
+        self.announced = self.on_fast_path = self.is_revoke_reported = False
+        self.revoke_reporter: Thread | None = None
         self.start_limits: StartLimits | None = None
         self.trace = TraceState()
         self.continued_at = math.inf
@@ -152,6 +158,15 @@ class CeleryRequest(Request):
         if entry is not None:
             entry.mark(RETRY_SENT)
         self.task.app.on_successor(self)
+
+    def report_revoked(self, outcome: Revoked) -> None:
+        """Have Celery's Request store REVOKED, fail the task's chord and send task_revoked, unless it has. Blocks."""
+        if self.is_revoke_reported:
+            return
+        terminated = outcome.reason == "terminated"
+        signum = (outcome.signum or signal.SIGTERM) if terminated else None
+        self.celery._announce_revoked(outcome.reason, terminated, signum, outcome.reason == "expired")
+        self.is_revoke_reported = True
 
     @property
     def soft_time_limit(self) -> float | None:

@@ -10,7 +10,7 @@ from greenworker.app.app import App
 from greenworker.broker.results.store import MAX_RESULT_DEPTH
 from greenworker.errors import EncodeError, WorkerLostError
 from greenworker.execution.isolation.children.channel import Packed
-from greenworker.execution.outcome import Failed, Outcome, Rejected, Succeeded
+from greenworker.execution.outcome import Failed, Outcome, Rejected, Revoked, Succeeded
 from greenworker.execution.request import Request
 from greenworker.protocol.serialization import decode, encode
 
@@ -43,8 +43,12 @@ class Handoff:
     def note_successor(self, request: Request) -> None:
         """Note that the task, which is still running, has sent its retry or replacement."""
 
-    def note_sigterm_handler(self, request: Request) -> None:
-        """Note that the task's own handler for SIGTERM has taken a terminate."""
+    def allows_cleanup(self, outcome: Outcome) -> bool:
+        """Return whether a task that is stopped with ``outcome`` may take as long as it needs to clean up."""
+        return False
+
+    def report_terminated(self, request: Request, outcome: Revoked) -> None:
+        """Start reporting the outcome of a task for which ``allows_cleanup``, since it may never end. Do not block."""
 
     def conclude(self, request: Request, outcome: Outcome, state: Any) -> Outcome:
         """Return the request's final outcome. ``state`` comes from ``report``, or is None if the child has died."""

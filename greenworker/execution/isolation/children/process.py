@@ -4,6 +4,7 @@ Rules:
 
 * The worker keeps the time limits, because a child that is in C code cannot. They start when the task's body does.
 * A task that is told to stop has KILL_DELAY to clean up. Then its child is killed, along with its subprocesses.
+  In a Celery project, a terminated task takes as long as it needs, as in prefork: see ``Handoff.allows_cleanup``.
 * A child whose task was stopped is not reused: its connections may be in any state. After a soft time limit it goes
   on, as in prefork, and so do the threads that its tasks have started.
 """
@@ -82,6 +83,8 @@ class ChildProcess:
         self._number = 0  # of the current or next job
         self._stopped = False  # its task was told to stop
         self._is_interrupted = False  # its task was told to stop, or has had its soft time limit
+        self._is_terminated = False  # its task was told to stop, and may clean up for as long as it needs
+        self._request: Request | None = None  # while it runs
         self._exit_code: int | None = None
         self._entries: list[TimerEntry] = []
         self._kill_entry: TimerEntry | None = None  # the one that kills it after its task was told to stop
@@ -117,6 +120,7 @@ class ChildProcess:
         for before_run in hooks.before_child:
             before_run(request)
         handoff, state, after = self._services.handoff, None, hooks.after_run
+        self._request = request
         try:
             outcome, state, self.usage, retire, request.breakdown = self._run(request)
             self.retired, after = self.retired or retire, hooks.after_child
@@ -130,6 +134,7 @@ class ChildProcess:
             self._kill()
             outcome = handoff_failure(request, exc)
         finally:
+            self._request = None
             self.stack = ()
             self.thread_stacks = ()
             self._cancel_timers()
@@ -230,7 +235,14 @@ class ChildProcess:
     def throw(self, exc: BaseException) -> bool:
         """Raise ``exc`` in the task's body. After StopTask, kill the child unless the body exits in time."""
         self._is_interrupted = True
-        if isinstance(exc, StopTask) and not self._stopped:
+        handoff = self._services.handoff
+        request = self._request
+        if request is not None and isinstance(exc, TerminateTask) and handoff.allows_cleanup(exc.args[0]):
+            if self._is_terminated:  # a second exception would cut the cleanup off
+                return True
+            self._is_terminated = self._stopped = self.retired = True
+            handoff.report_terminated(request, exc.args[0])
+        elif isinstance(exc, StopTask) and self._kill_entry is None:
             self._stopped = self.retired = True
             self._kill_entry = self._services.timer.call_later(KILL_DELAY, self._kill_group)
             self._entries.append(self._kill_entry)
@@ -242,10 +254,12 @@ class ChildProcess:
 
     def _leave_to_handler(self, request: Request) -> None:
         """Do not kill the child, unless its task has been stopped for another reason meanwhile."""
-        self._services.handoff.note_sigterm_handler(request)
-        if self._kill_entry is not None and isinstance(request.stopping, Revoked) and request.stopping.by_sigterm:
+        if not (isinstance(request.stopping, Revoked) and request.stopping.by_sigterm):
+            return
+        self._stopped = False
+        if self._kill_entry is not None:
             self._kill_entry.cancel()
-            self._stopped = False
+            self._kill_entry = None
 
     def is_alive(self) -> bool:
         """Return whether an idle child is still there. It never writes to this socket, so a read means its end."""
