@@ -6,6 +6,8 @@ worker, that is a ProducerProxy. Celery's client still builds the messages and s
 * A task message is published immediately, batched with others. The call returns once the broker has confirmed it.
 * So is a message with the running task's id (a retry or replacement), as in Celery: if the task was acked early, a kill
   would lose a message that the worker still held. From then on, the task no longer fails with its worker.
+* A task may have a fallback for a broker that is down, and must get to it. So if the project has chosen how to retry,
+  its own producer sends the message in that way. Otherwise the wait leaves the task half of its remaining time.
 * Events go into the worker's event buffer, which never blocks a task.
 * Everything else uses the project's own producer and is retried while the broker is unavailable. So do tasks and events
   if greenworker's publisher cannot serve the project (``ProducerFactory.use_publisher``).
@@ -15,12 +17,14 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial, wraps
 from typing import Any
 
+from celery.app.defaults import DEFAULTS
 from celery.app.task import Task as BaseTask
 from celery.exceptions import Ignore
 from celery.utils.saferepr import saferepr
@@ -46,6 +50,7 @@ from greenworker.settings.urls import broker_of
 logger = logging.getLogger(__name__)
 
 _WORKER_FIELDS = frozenset({"type", "hostname", "pid", "clock", "utcoffset"})  # the worker adds these to every event
+MIN_OUTAGE_TIMEOUT = 1.0  # seconds; a broker that is merely busy needs them
 
 
 def install_producers(app: CeleryClient) -> None:
@@ -191,6 +196,8 @@ class ProducerProxy:
             report_swallowed(is_retry=True)
         if self._app.debounced:
             _mark_call_by_task(self._app.debounced, options)
+        if is_task(body, options) and self._has_own_retry_policy(options):
+            return self._publish_with_kombu(body, options, timeout=None)
         if self._producers.use_publisher:
             if CURRENT.get() is not None and _is_event(body, options):
                 self._app.tell_event(body["type"], {key: body[key] for key in body if key not in _WORKER_FIELDS})
@@ -199,10 +206,23 @@ class ProducerProxy:
             if is_task(body, options) and len(declare) <= 1 and all(isinstance(each, Queue) for each in declare):
                 self._publish_task(body, options)
                 return None
-        sent = self._publish_with_kombu(body, options)
+        timeout = _outage_timeout(self._app)
+        if own_request(options.get("correlation_id")) is not None:
+            timeout = math.inf  # Celery would drop the task on failure; a time limit or shutdown interrupts the wait
+        sent = self._publish_with_kombu(body, options, timeout)
         if is_task(body, options):
             _note_successor(options.get("correlation_id"))
         return sent
+
+    def _has_own_retry_policy(self, options: Mapping[str, Any]) -> bool:
+        """Return whether a task's code sends this new task with retry options other than Celery's defaults.
+
+        Celery itself sends links with ``retry=False``, to retry them in its own way, and only our publisher can sign.
+        """
+        is_default = options.get("retry") and options.get("retry_policy") == DEFAULTS["task_publish_retry_policy"]
+        if is_default or self._app.settings.security.keys:
+            return False
+        return _request_in_own_code() is not None and own_request(options.get("correlation_id")) is None
 
     def _publish_task(self, body: Any, options: Mapping[str, Any]) -> None:
         outgoing = outgoing_task(self._app, body, **options)
@@ -211,7 +231,7 @@ class ProducerProxy:
         request = own_request(options.get("correlation_id"))
         try:
             if request is None:
-                outages.publish(self._app.publisher, [outgoing], self._app.outage_timeout)
+                outages.publish(self._app.publisher, [outgoing], _outage_timeout(self._app))
             else:
                 _send_successor(request, outgoing)
         except BrokerError as exc:
@@ -221,10 +241,7 @@ class ProducerProxy:
                 raise
             request.postponed = (*request.postponed, outgoing)
 
-    def _publish_with_kombu(self, body: Any, options: Mapping[str, Any]) -> Any:
-        timeout = self._app.outage_timeout
-        if own_request(options.get("correlation_id")) is not None:
-            timeout = math.inf  # Celery would drop the task on failure; a time limit or shutdown interrupts the wait
+    def _publish_with_kombu(self, body: Any, options: Mapping[str, Any], timeout: float | None) -> Any:
         if timeout is not None:
             options = {**options, "retry": True}  # kombu does not reconnect without it
 
@@ -238,6 +255,27 @@ class ProducerProxy:
                 raise OperationalError(str(exc)) from exc  # as Celery's send_task does
 
         return outages.retry(publish, lambda exc: isinstance(exc, OperationalError), timeout)
+
+
+def _request_in_own_code() -> CeleryRequest | None:
+    """Return the current request while its body or a hook runs, but not while Celery sends its links."""
+    request = CURRENT.get()
+    if isinstance(request, CeleryRequest) and request.run is not None and request.run.interruptible:
+        return request
+    return None
+
+
+def _outage_timeout(app: CeleryClient) -> float | None:
+    """Return ``app.outage_timeout``, or half of the time until the calling task's next time limit if that is less."""
+    timeout = app.outage_timeout
+    request = _request_in_own_code()
+    if timeout is None or request is None:
+        return timeout
+    elapsed = time.monotonic() - request.started_at
+    for limit in request.soft_time_limit, request.time_limit:
+        if limit is not None and limit > elapsed:
+            timeout = min(timeout, max(MIN_OUTAGE_TIMEOUT, (limit - elapsed) / 2))
+    return timeout
 
 
 def _is_own_retry(options: Mapping[str, Any]) -> bool:
