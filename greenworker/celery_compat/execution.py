@@ -40,8 +40,8 @@ from greenworker.celery_compat.running_tasks import patch_active_requests
 from greenworker.celery_compat.tasks import make_interruptible
 from greenworker.errors import EncodeError, NotRegistered, Retry, WorkerLostError
 from greenworker.execution.chords import Chords
-from greenworker.execution.executor import RETURNED_NONE, TaskExecutor, stopped
-from greenworker.execution.interruption import TimedCalls
+from greenworker.execution.executor import RETURNED_NONE, TaskExecutor, stopped, with_traceback
+from greenworker.execution.interruption import CatchableLimit, TimedCalls, TimeLimits
 from greenworker.execution.links import Link, LinkBuilder, abandoned_by, later_tasks
 from greenworker.execution.middleware.base import HookLists
 from greenworker.execution.middleware.reporting import TaskLog
@@ -58,6 +58,7 @@ from greenworker.execution.outcome import (
 )
 from greenworker.execution.request import Request
 from greenworker.execution.settlement import RESULT_LOST, UNSENDABLE, Operation, Settler, log_unsent_links
+from greenworker.execution.subprocesses import kill_subprocesses
 from greenworker.pool.base import Run
 from greenworker.protocol.dead_letters import UNKNOWN
 from greenworker.protocol.message import TaskMessage, embed
@@ -125,6 +126,12 @@ class CeleryExecutor(TaskExecutor):
             request.celery.on_success((True, value, runtime))
         return _outcome(request, info.retval, value.traceback)
 
+    def _kind_of_limits(self, request: Request) -> tuple[type[TimeLimits], type[BaseException]]:
+        error = cast(CeleryRequest, request).task.hard_limit_error
+        if error is None:
+            return super()._kind_of_limits(request)
+        return CatchableLimit, error
+
     def _tracer(self, task: Any) -> Any:
         """Return the tracer of ``task``. It is built on the first run, when any instrumentation is already in place."""
         if task.__trace__ is None:
@@ -139,6 +146,10 @@ def _escaped_outcome(request: CeleryRequest, run: Run, exc: BaseException) -> Ou
     That happens for a BaseException, such as asyncio's CancelledError, and when the result cannot be stored. If it
     still cannot be stored, this raises and the message is requeued.
     """
+    limit = request.time_limit
+    if limit is not None and request.is_uncaught_limit(exc):
+        kill_subprocesses(request)
+        return with_traceback(TimedOut(limit), exc)
     would_kill_child = isinstance(exc, SystemExit | KeyboardInterrupt | MemoryError)
     if would_kill_child:
         run.interrupted = run.interrupted or exc

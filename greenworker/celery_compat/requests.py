@@ -54,6 +54,7 @@ class CeleryTask(Task):
     app: CeleryClient
     celery: Any
     request_class: Any  # celery.worker.request.Request or the project's subclass
+    hard_limit_error: type[BaseException] | None = None  # set if its hard limit is a CatchableLimit
 
     @property
     def declared_function(self) -> Callable[..., Any]:
@@ -183,6 +184,11 @@ class CeleryRequest(Request):
         if "time_limit" in self.task.ignored_limits:
             return None
         return self.message.time_limit or (self.task.for_runs or cache_run_options(self.task)).time_limit or None
+
+    def is_uncaught_limit(self, exc: BaseException) -> bool:
+        """Return whether Celery's gevent pool would take ``exc``, which has ended the task, for its hard limit."""
+        error = self.task.hard_limit_error
+        return error is not None and isinstance(exc, error) and self.time_limit is not None
 
     def result_repr(self, value: Any) -> str:
         """See Request. This is Celery's text, which has the task's ``resultrepr_maxsize``."""

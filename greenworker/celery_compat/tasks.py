@@ -166,7 +166,8 @@ def _interruptible(
                 request.end_body(has_returned)
         except BaseException as exc:
             assert request.run is not None
-            if isinstance(exc, StopTask | SystemExit) or isinstance(request.run.interrupted, DeadlockError):
+            is_stopped = isinstance(exc, StopTask | SystemExit) or request.is_uncaught_limit(exc)
+            if is_stopped or isinstance(request.run.interrupted, DeadlockError):
                 roll_back_stopped(request.run, timed)  # now, because a receiver of task_postrun may commit
             raise
 

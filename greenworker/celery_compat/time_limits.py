@@ -1,4 +1,4 @@
-"""The time limits that Celery's pool ignores.
+"""The time limits that Celery's pool ignores, or that its tasks can catch.
 
 Rule: they stay off unless the operator turns them on. A task may have been exceeding such a limit for years.
 """
@@ -6,11 +6,14 @@ Rule: they stay off unless the operator turns them on. A task may have been exce
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import cast
 
 from greenworker.app.app import App
 from greenworker.app.limits import BUILTIN_PREFIX
 from greenworker.app.task_sections import TIME_LIMITS, fixed_time_limits
+from greenworker.celery_compat.requests import CeleryTask
 from greenworker.execution.isolation.modes import Modes
+from greenworker.green.backends import get_backend
 from greenworker.settings.baseline import PATCHED_POOLS
 
 IGNORED_BY_POOL = {"gevent": ("soft_time_limit",), **dict.fromkeys(("eventlet", "threads", "solo"), TIME_LIMITS)}
@@ -18,7 +21,7 @@ MAX_NAMES = 5
 
 
 def ignore_time_limits(app: App) -> None:
-    """Set ``ignored_limits`` in each of the app's tasks."""
+    """Set ``ignored_limits`` and ``hard_limit_error`` in each of the app's tasks."""
     settings = app.settings
     is_enforced = settings.task.enforce_time_limits and settings.celery_pool in PATCHED_POOLS
     ignored = IGNORED_BY_POOL.get(str(settings.celery_pool), ())
@@ -27,8 +30,12 @@ def ignore_time_limits(app: App) -> None:
     in_children = Modes(app)
     in_sections = dict(fixed_time_limits(app)) if settings.celery_pool in PATCHED_POOLS else {}
     for task in app.tasks.values():
-        if task.name not in in_children:
-            task.ignored_limits = frozenset(ignored).difference(in_sections.get(task.name, ()))
+        if task.name in in_children:
+            continue
+        fixed = in_sections.get(task.name, ())
+        task.ignored_limits = frozenset(ignored).difference(fixed)
+        if not fixed:
+            cast(CeleryTask, task).hard_limit_error = get_backend(settings.worker.pool).timeout_error
 
 
 def describe_ignored(app: App) -> Iterator[str]:

@@ -310,17 +310,22 @@ class TaskExecutor:
             return None
         if request.soft_time_limit is None and request.time_limit is None:
             return None
-        limits = TimeLimits(
+        kind, error = self._kind_of_limits(request)
+        limits = kind(
             request,
             run,
             self._timer,
             self._clock,
             on_overdue=self._on_overdue,
             on_stuck=self._on_stuck,
-            soft_limit_error=self.soft_limit_error,
+            soft_limit_error=error,
         )
         limits.start()
         return limits
+
+    def _kind_of_limits(self, request: Request) -> tuple[type[TimeLimits], type[BaseException]]:
+        """Return the class that keeps the request's time limits, and the exception of theirs that a body may catch."""
+        return TimeLimits, self.soft_limit_error
 
 
 def _after_checkpoints(request: Request, outcome: Outcome) -> Outcome:

@@ -88,7 +88,7 @@ class TimeLimits:
         *,
         on_overdue: OnOverdue,
         on_stuck: OnStuck,
-        soft_limit_error: type[Exception] = SoftTimeLimitExceeded,
+        soft_limit_error: type[BaseException] = SoftTimeLimitExceeded,
     ) -> None:
         """The timer calls ``on_overdue`` for a body that keeps running after its hard limit.
 
@@ -207,7 +207,7 @@ class TimeLimits:
 
     # --- each limit is raised once ------------------------------------------------------------------------------
 
-    def _take_soft(self) -> Exception:
+    def _take_soft(self) -> BaseException:
         self._soft_at, self.due_at = NEVER, self._hard_at
         return self._soft_limit_error(self._request.soft_time_limit)
 
@@ -230,6 +230,26 @@ class TimeLimits:
         self._on_stuck(self._request)
         while True:
             time.sleep(STUCK_INTERVAL)
+
+
+class CatchableLimit(TimeLimits):
+    """The hard limit of Celery's gevent pool, to which the first two rules above do not apply.
+
+    It is only an exception, raised once while the body waits. A body that catches it, or never waits, has its own
+    outcome.
+    """
+
+    __slots__ = ()
+
+    def start(self) -> None:
+        limit = self._request.time_limit
+        assert limit is not None
+        self._hard_at = self._clock.monotonic() + limit
+        self._entries.append(self._timer.call_at(self._hard_at, self._hard_limit))
+
+    def _hard_limit(self) -> None:
+        if not self._is_postponed(self._hard_at, self._hard_limit):
+            self._run.throw(self._soft_limit_error(self._request.time_limit))
 
 
 class OvertimeError(BaseException):

@@ -118,6 +118,7 @@ class Backend:
 
     name: str  # "gevent", "eventlet" or "native"
     green: bool
+    timeout_error: type[BaseException] | None = None  # what Celery's pool of this name raises at a hard limit
     make_waiter: Callable[[], LoopWaiter]  # for the calling loop
     make_runner: Callable[[], SlotRunner]  # its slots run in the calling thread's hub
     make_caller: Callable[[], HubCaller]  # for the calling thread's hub, which only green backends have

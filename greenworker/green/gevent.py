@@ -197,6 +197,7 @@ class GeventBackend(Backend):
 
     name = "gevent"
     green = True
+    timeout_error = gevent.Timeout
     make_waiter = GeventWaiter
     make_runner = GeventRunner
     make_caller = GeventCaller
