@@ -261,20 +261,26 @@ class CelerySettler(Settler):
 
     def fail_workflow(self, message: TaskMessage, exc: Exception) -> None:
         """Count the parts that Celery's code has missed in ``refuse``."""
-        self.count_now(later_tasks(message.chain or ()), FAILURE, exc)
+        if not isinstance(exc, NotRegistered):
+            self.count_now(later_tasks(message.chain or ()), FAILURE, exc)
 
     def refuse(
         self, message: TaskMessage, delivery: Delivery, exc: Exception, kind: str = UNKNOWN, reason: str = ""
     ) -> None:
-        """See Settler.refuse."""
+        """See Settler.refuse. As in Celery, an unknown task leaves its workflow alone.
+
+        The project may send it to a newer worker, with a dead-letter exchange or from a receiver of task_unknown.
+        """
         fields = {name: getattr(message, name) for name in REFUSED_FIELDS}
-        context = Context(fields, delivery_info={}, **embed(message))
-        if message.errbacks:  # otherwise leave them out of an extended result, as Celery does
-            context.update(task=message.task, args=message.args, kwargs=message.kwargs)
-        backend = self.app.celery.backend
+        context = Context(fields, delivery_info={})
         failure = exc
         if isinstance(exc, NotRegistered):
             failure = celery_errors.NotRegistered(message.task)
+        else:
+            context.update(embed(message))
+        if context.errbacks:  # otherwise leave them out of an extended result, as Celery does
+            context.update(task=message.task, args=message.args, kwargs=message.kwargs)
+        backend = self.app.celery.backend
         try:
             backend.mark_as_failure(message.id, failure, request=context)
         except celery_errors.Reject:

@@ -185,8 +185,10 @@ def _with_timeout(
         if not isinstance(request, CeleryRequest) or (run := request.run) is None or run.interruptible:
             return hook(*args, **kwargs)  # called by the project's own code
         discard_pending_throws()  # a time limit may have fired just as the body returned
+        # What Celery's Request calls after the run, such as on_failure after a hard limit, has no limit in Celery.
+        timeout = None if request.trace.reported else request.time_limit
         try:
-            return timed(request.time_limit).call(lambda: hook(*args, **kwargs), run)
+            return timed(timeout).call(lambda: hook(*args, **kwargs), run)
         except OvertimeError as exc:
             logger.error("Task %s: its hook %s was interrupted: %s", request, name, exc)
             if name == "before_start":  # Celery's tracer then fails the task without running it

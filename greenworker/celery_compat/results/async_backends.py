@@ -16,7 +16,13 @@ from celery.utils.functional import LRUCache
 from kombu.serialization import loads
 
 from greenworker.celery_compat.requests import own_request
-from greenworker.celery_compat.results.backends import IS_ONLY_ATTEMPT, OUTAGE_TIMEOUT, Pause, SharedBackend
+from greenworker.celery_compat.results.backends import (
+    IS_ONLY_ATTEMPT,
+    IS_REPEATABLE,
+    OUTAGE_TIMEOUT,
+    Pause,
+    SharedBackend,
+)
 from greenworker.errors import BrokerError, ResultsError
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.results import PENDING, SUCCESS
@@ -74,8 +80,7 @@ class SharedRedis(ListeningBackend):
         self._channels = RedisChannels(self.open_connection)
         self._has_scripts = True
         params = self.connparams
-        if params.get("socket_timeout") == DEFAULTS["redis_socket_timeout"]:
-            params["socket_timeout"] = REDIS_TIMEOUT
+        self._has_default_timeout = params.get("socket_timeout") == DEFAULTS["redis_socket_timeout"]
         if "path" not in params:
             params["socket_connect_timeout"] = params.get("socket_connect_timeout") or REDIS_CONNECT_TIMEOUT
 
@@ -140,7 +145,10 @@ class SharedRedis(ListeningBackend):
         from greenworker.broker.redis.master import RESP2
 
         # Use a separate RESP2 pool, because RESP3 distinguishes pub/sub messages from replies differently.
-        pool = self._create_client(**{**self.connparams, **RESP2, "decode_responses": False}).connection_pool
+        params = {**self.connparams, **RESP2, "decode_responses": False}
+        if self._has_default_timeout:
+            params["socket_timeout"] = REDIS_TIMEOUT
+        pool = self._create_client(**params).connection_pool
         connection = pool.make_connection()
         connection.connect()
         return RedisConnection(connection)
@@ -156,7 +164,10 @@ class SharedRedis(ListeningBackend):
         kind, arguments = _connection_class(params)
         # Reads and chords must survive a connection to the former master. redis-py 5 needs both arguments for that.
         arguments = {"retry": Retry(NoBackoff(), 1), "retry_on_error": [ConnectionError, TimeoutError], **arguments}
-        return self.ConnectionPool(connection_class=following(kind, self._master), **arguments)
+        kind = following(kind, self._master)
+        if params.get("socket_timeout") == DEFAULTS["redis_socket_timeout"]:
+            kind = _with_short_writes(kind)
+        return self.ConnectionPool(connection_class=kind, **arguments)
 
     @cached_property
     def _master(self) -> Any:
@@ -218,6 +229,21 @@ class SharedRedis(ListeningBackend):
             chord=request.chord,
         )
         return self.chords.count_now(part, state, result)
+
+
+def _with_short_writes(kind: type[Any]) -> type[Any]:
+    """Return a subclass of a connection class that waits only REDIS_TIMEOUT while it stores a result.
+
+    Tasks use the backend's client for commands of their own too, which may block for long, or be unsafe to repeat.
+    """
+
+    class BackendConnection(kind):  # type: ignore[misc]
+        def read_response(self, *args: Any, **options: Any) -> Any:
+            if self._sock is not None:
+                self._sock.settimeout(REDIS_TIMEOUT if IS_REPEATABLE.get() else self.socket_timeout)
+            return super().read_response(*args, **options)
+
+    return BackendConnection
 
 
 def _connection_class(params: Mapping[str, Any]) -> tuple[Any, dict[str, Any]]:

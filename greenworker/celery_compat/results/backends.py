@@ -42,6 +42,7 @@ OUTAGE_TIMEOUT: ContextVar[float] = ContextVar("greenworker_outage_timeout", def
 """Seconds that a caller waits out an outage. RabbitMQ closes the channel of a message unacked for 30 minutes."""
 
 TIMED_OUT: ContextVar[bool] = ContextVar("greenworker_timed_out", default=False)  # for the rest of the task's run
+IS_REPEATABLE: ContextVar[bool] = ContextVar("is_repeatable", default=False)  # during the calls of an Outage
 IS_ONLY_ATTEMPT: ContextVar[bool] = ContextVar("greenworker_only_attempt", default=False)  # see ``Outage.try_once``
 
 type Pause = Callable[[float], object]  # returns after the given seconds, or earlier on a notification
@@ -102,7 +103,7 @@ class Outage:
         while self._available.is_set() or self._wait(deadline):
             successes = self._successes
             try:
-                value = call()
+                value = _call_repeatable(call)
             except Exception as exc:
                 failures += self._successes != successes
                 if failures == MAX_FAILURES or not is_outage(exc):
@@ -126,7 +127,7 @@ class Outage:
             self._tried_at = time.monotonic()
         token = IS_ONLY_ATTEMPT.set(True)
         try:
-            value = call()
+            value = _call_repeatable(call)
         except Exception as exc:
             if not is_outage(exc):
                 raise
@@ -173,6 +174,14 @@ class Outage:
                 return True
             if self._available.wait(min(RETRY_INTERVAL, deadline - now)):
                 return True
+
+
+def _call_repeatable(call: Callable[[], Any]) -> Any:
+    token = IS_REPEATABLE.set(True)
+    try:
+        return call()
+    finally:
+        IS_REPEATABLE.reset(token)
 
 
 def is_outage(exc: BaseException) -> bool:
