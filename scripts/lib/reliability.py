@@ -68,6 +68,14 @@ Inside a task, `delay()` waits while the broker is down or full. After 5 minutes
 set that, it raises `PublishError`, or kombu's `OperationalError` in a Celery project. If the error says "not confirmed",
 the new task may still run. The worker sends retries itself, and never gives up on them.
 
+In a Celery project, a task may have a fallback for a broker that is down, so it differs in three ways:
+
+- If the task has a time limit, `delay()` waits for at most half of the time that remains.
+- If the call has `retry=False` or a `retry_policy`, or the project has changed those settings, Celery's client sends the
+  message in its own way. The broker then confirms it only if the project has set `confirm_publish`.
+- `retry()` sends its message before it returns. It waits up to a day for a broker that is down, which does not count towards
+  the task's time limits, and 5 minutes for a queue that is full.
+
 With `broker_write_url` or kombu's other transports, the broker does not confirm that it has received a message.
 
 ## Chords

@@ -147,7 +147,7 @@ def test_task_revoked_is_sent_for_a_task_that_ignores_sigterm_until_its_time_lim
         run.wait_for("persisting")
         result.revoke(terminate=True)
         run.wait_for("revoked")
-        assert type(result.get(timeout=30, propagate=False)).__name__ == "TimeLimitExceeded"
+        wait_until(lambda: "Hard time limit (5s) exceeded" in run.log.read_text(), 30.0, "the time limit")
     assert [line["signum"] for line in run.scene.journal.lines() if "signum" in line] == [signal.SIGTERM]
 
 

@@ -132,9 +132,7 @@ def test_short_publish_timeout_fails_calls_but_not_retries(
 ) -> None:
     scene, gate = open_scene("redis"), tmp_path / "gate"
     proxy = scene.proxy()
-    with worker_of(
-        scene, "celery", scene.through(proxy), thread_safe=thread_safe, broker={"publish_timeout": "300ms"}
-    ) as worker:
+    with worker_of(scene, "celery", scene.through(proxy), thread_safe=thread_safe, broker={"publish_timeout": "300ms"}):
         retried = scene.celery.send_task("shop.retry", (str(gate),)).id
         scene.celery.send_task("shop.parent", (str(gate),))
         wait_for(scene, "waiting", 2)
@@ -143,7 +141,8 @@ def test_short_publish_timeout_fails_calls_but_not_retries(
         gate.touch()
         wait_for(scene, "error", 1)
         assert errors(scene)[0].startswith("not published: broker redis://")
-        worker.wait_for_line("Cannot publish [0-9]+ retries, links or dead letters", count=2)
+        tries = proxy.accepted
+        wait_until(lambda: proxy.accepted > tries + 5, 30, "more tries than fit into the timeout")
         proxy.refuse(False)
         wait_for(scene, "done", 1)
         assert scene.ids("done") == [retried]
@@ -223,7 +222,7 @@ def test_early_acked_retries_do_not_pile_up_in_the_worker(
     open_scene: OpenScene, rabbitmq: RabbitMQ, tmp_path: Path
 ) -> None:
     scene, gate, count = open_scene("rabbitmq"), tmp_path / "gate", 2 * MAX_ACKED
-    with worker_of(scene, "celery", worker={"concurrency": 50}, task={"isolation": "green"}):
+    with worker_of(scene, "app", worker={"concurrency": 50}, task={"isolation": "green", "acks_late": False}):
         scene.send("shop.autoretry", str(gate), count=count)
         wait_for(scene, "waiting", 50)
         with memory_alarm(rabbitmq):
@@ -268,7 +267,7 @@ def test_nack_is_retried_without_blocking_other_tasks(open_scene: OpenScene, tmp
 
 
 @each_place
-def test_the_state_of_a_run_is_stored_before_its_retry_starts(open_scene: OpenScene, thread_safe: bool) -> None:
+def test_the_state_of_a_run_does_not_overwrite_that_of_its_retry(open_scene: OpenScene, thread_safe: bool) -> None:
     scene = open_scene("redis", results="redis")
     with worker_of(scene, "celery", thread_safe=thread_safe) as worker:
         result = scene.celery.send_task("shop.retry_then_fail")

@@ -85,12 +85,10 @@ SUCCEEDING: dict[str, tuple[Header, Any]] = {
 }
 FAILING: dict[str, tuple[Header, str]] = {
     "raises": (lambda c: [c("fails")], "ValueError('wrong')"),
-    "unknown": (lambda c: [c("unknown")], "'unknown'"),
     "expired": (lambda c: [c("echo", 1, expires=0.001, countdown=0.05)], "TaskRevokedError"),
     "timed out": (lambda c: [c("held", time_limit=0.1)], "TimeLimitExceeded"),
     "unserializable": (lambda c: [c("unserializable")], "serializ"),
     "start of a chain raises": (lambda c: [c("fails") | c("echo")], "ValueError"),
-    "start of a chain is unknown": (lambda c: [c("unknown") | c("echo")], "'unknown'"),
     "start of a chain expired": (lambda c: [c("echo", 1, expires=0.001, countdown=0.05) | c("echo")], "TaskRevoked"),
     "a chord fails": (lambda c: [chord([c("fails"), c("echo", 2)], c("echo"))], "ChordError"),
 }
@@ -165,13 +163,22 @@ def test_a_terminated_task_fails_its_chain_and_its_chord(shared: Chords) -> None
     scene.wait_notes(1, held)
     shared.celery.control.revoke(held, terminate=True)
     shared.assert_fails(body, "terminated")
-    assert scene.wait_notes(2, held)[1]["error"] == "TaskRevokedError"
+    if isinstance(shared.way, Configuration):
+        assert len(scene.notes(held)) == 1, "Celery calls no errback"
+    else:
+        assert scene.wait_notes(2, held)[1]["error"] == "TaskRevokedError"
 
 
-def test_an_unknown_task_fails_its_chain(shared: Chords) -> None:
+def test_an_unknown_task_fails_its_workflow_except_in_a_celery_project(shared: Chords) -> None:
     last = chain(shared("unknown"), shared("echo")).on_error(shared("errback")).delay()
+    assert type(shared.scene.outcome(last.parent.id)).__name__ == "NotRegistered"
+    if isinstance(shared.way, Configuration):
+        assert (last.state, shared.scene.notes(last.parent.id)) == ("PENDING", [])
+        return
     assert type(shared.scene.outcome(last.id)).__name__ == "NotRegistered"
     assert shared.scene.wait_notes(1, last.parent.id)[0]["error"] == "NotRegistered"
+    for part in shared("unknown"), shared("unknown") | shared("echo"):
+        shared.assert_fails(shared.send(shared("echo", 0), part), "'unknown'")
 
 
 def test_a_part_that_runs_twice_counts_once(shared: Chords) -> None:

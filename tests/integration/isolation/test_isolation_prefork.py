@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -62,6 +63,13 @@ def test_terminate_raises_system_exit(scene: Scene, isolation: str) -> None:
     wait_until(lambda: running.state == "REVOKED", 20, "the state REVOKED", lambda: running.state)
 
 
+def wait_for_state(scene: Scene, task_id: str, state: str) -> object:
+    """Return the task's result. As in Celery, it is REVOKED first, which an AsyncResult would remember."""
+    read = partial(scene.celery.backend.get_task_meta, task_id, cache=False)
+    wait_until(lambda: read()["status"] == state, 20, f"the state {state}", read)
+    return read()["result"]
+
+
 @pytest.mark.parametrize(("reaction", "state"), [("flag", "SUCCESS"), ("raise", "FAILURE"), ("exit", "REVOKED")])
 def test_terminate_leaves_a_task_to_its_handler_for_sigterm(scene: Scene, reaction: str, state: str) -> None:
     running = scene.call("handle_sigterm", reaction)
@@ -69,7 +77,7 @@ def test_terminate_leaves_a_task_to_its_handler_for_sigterm(scene: Scene, reacti
     scene.client.control.revoke(running.id, terminate=True)
     _, handled, last = scene.wait_notes(3, running)
     assert (handled["signum"], last["event"]) == (signal.SIGTERM, "cleaned up")
-    wait_until(lambda: running.state == state, 20, f"the state {state}", lambda: running.state)
+    wait_for_state(scene, running.id, state)
     assert [each["terminated"] for each in scene.wait_notes(1, f"revoked-{running.id}")] == [True]
 
 
@@ -79,7 +87,7 @@ def test_terminate_does_not_end_a_task_that_has_set_sig_ign(scene: Scene, tmp_pa
     scene.wait_notes(1, running)
     assert scene.client.control.revoke(running.id, terminate=True, reply=True, limit=1, timeout=20)
     (tmp_path / "gate").touch()
-    assert running.get(timeout=20) == "finished"
+    assert wait_for_state(scene, running.id, "SUCCESS") == "finished"
 
 
 def test_sigkill_ends_a_task_that_ignores_sigterm(scene: Scene) -> None:

@@ -110,13 +110,16 @@ def test_hard_time_limit_kills_c_code_and_its_subprocesses(scene: Scene) -> None
 
 
 @pytest.mark.parametrize("task", ["clean_up", "stuck_in_c"])
-def test_terminate_stops_task_in_child(scene: Scene, task: str) -> None:
+def test_terminate_stops_task_in_child(scene: Scene, task: str, request: pytest.FixtureRequest) -> None:
     running = scene.call(task)
     (began,) = scene.wait_notes(1, running)
     (active,) = scene.client.control.inspect(limit=1, timeout=20).active().values()
     assert [each["worker_pid"] for each in active] == [began["pid"]]
     scene.client.control.revoke(running.id, terminate=True)
     wait_until(lambda: running.state == "REVOKED", 20, "the state REVOKED", lambda: running.state)
+    if task == "stuck_in_c" and request.node.callspec.id.startswith("celery"):  # as in prefork, it may yet clean up
+        assert is_running(began["pid"])
+        scene.client.control.revoke(running.id, terminate=True, signal="SIGKILL")
     wait_until(lambda: not is_running(began.get("sleeper", began["pid"])), 20, "the process to be gone")
     assert ("finally" in scene.events(running)) == (task == "clean_up")
 

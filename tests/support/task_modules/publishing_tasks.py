@@ -137,7 +137,7 @@ def retry_then_fail(self):
     try:
         raise self.retry(countdown=0)
     finally:
-        time.sleep(0.3)  # long enough for the retry to finish first, if it was already published
+        time.sleep(0.3)  # long enough for the retry to finish first
 
 
 @celery.task(name="shop.unsendable_retry", bind=True)
