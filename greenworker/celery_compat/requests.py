@@ -10,9 +10,7 @@ from __future__ import annotations
 import functools
 import inspect
 import json
-import math
 import signal
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
@@ -107,7 +105,7 @@ class CeleryRequest(Request):
     """A request with the extra state that Celery needs. All but ``trace`` concerns only the current process.
 
     * ``announced``: Celery's strategy has logged the message and sent task_received.
-    * ``continued_at``: when the body sent its retry or replacement (monotonic).
+    * ``is_continued``: the body has sent its retry or replacement.
     * ``is_revoke_reported``: ``report_revoked`` has succeeded.
     * ``revoke_reporter``: the thread that calls that while a terminated task cleans up in its child.
     * ``start_limits``: starts the time limits. Set by the executor until the run reaches the task body.
@@ -120,7 +118,7 @@ class CeleryRequest(Request):
         "_celery",
         "_celery_context",
         "announced",
-        "continued_at",
+        "is_continued",
         "is_revoke_reported",
         "on_fast_path",
         "postponed",
@@ -137,7 +135,7 @@ class CeleryRequest(Request):
         self.revoke_reporter: Thread | None = None
         self.start_limits: StartLimits | None = None
         self.trace = TraceState()
-        self.continued_at = math.inf
+        self.is_continued = False
         self.postponed: tuple[Outgoing, ...] = ()
         self._celery: Any = None
         self._celery_context: Any = None
@@ -150,11 +148,11 @@ class CeleryRequest(Request):
 
     @property
     def has_successor(self) -> bool:
-        return self.continued_at < math.inf and self.delivery.settled is not None
+        return self.is_continued and self.delivery.settled is not None
 
     def note_successor(self) -> None:
         """Record that the task's retry or replacement is on the broker, so that no crash or stop calls its errbacks."""
-        self.continued_at = min(self.continued_at, time.monotonic())
+        self.is_continued = True
         entry = self.inflight
         if entry is not None:
             entry.mark(RETRY_SENT)

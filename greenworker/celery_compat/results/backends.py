@@ -35,7 +35,6 @@ MAX_ATTEMPT_DURATION = 30.0  # seconds; if no attempt has failed for longer, no 
 PROBE_ID = "00000000-0000-0000-0000-000000000000"  # some backends accept only UUIDs
 MAX_FAILURES = 3  # if one result fails this often while others are stored, it is not an outage
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.01, 0.5  # seconds between polls for a result
-MIN_RUN_TIME = 0.1  # seconds; a retry hardly ends sooner after it was sent, so its state is not worth a read
 TABLES_TIMEOUT = 10.0  # seconds; Celery retries for half as long
 
 OUTAGE_TIMEOUT: ContextVar[float] = ContextVar("greenworker_outage_timeout", default=300.0)
@@ -214,12 +213,10 @@ class SharedBackend(Backend):  # type: ignore[misc]
         return super().mark_as_retry(task_id, *args, **kwargs)
 
     def _is_overtaken(self, task_id: str) -> bool:
-        """Return whether a run has gone on for so long that its retry has already ended, or has been revoked."""
+        """Return whether the retry of the running task has already ended, or has been revoked."""
         request = own_request(task_id)
         read = getattr(self, "_get_task_meta_for", None)
         if request is None or read is None:
-            return False
-        if time.monotonic() - request.continued_at < MIN_RUN_TIME:
             return False
         meta = self.outage.try_once(partial(_without_retries(read), task_id))
         return meta is not None and meta["status"] in READY_STATES

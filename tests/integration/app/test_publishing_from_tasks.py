@@ -281,7 +281,7 @@ def test_a_retry_that_cannot_be_encoded_fails_its_task(open_scene: OpenScene, th
     scene = open_scene("rabbitmq", results="redis")
     with worker_of(scene, "celery", thread_safe=thread_safe):
         error = scene.celery.send_task("shop.unsendable_retry").get(timeout=20, propagate=False)
-    assert "cannot be encoded" in str(error)
+    assert "expected a value that AMQP can represent" in str(error)
 
 
 @each_place

@@ -139,8 +139,7 @@ def test_a_retry_does_not_wait_for_the_result_backend(
         wait_until(lambda: notes.exists() and notes.read_text().split() == ["0", "1"], what="the retry")
         with redis:
             looker, key = client(redis.url()), f"celery-task-meta-{task_id}"
-            wait_until(lambda: looker.exists(key), what="the result")
-            assert json.loads(looker.get(key))["status"] == "SUCCESS"
+            wait_until(lambda: json.loads(looker.get(key) or "{}").get("status") == "SUCCESS", what="the result")
 
 
 @pytest.mark.full
