@@ -143,7 +143,7 @@ ROWS = (
         change="The worker reads replies from the socket itself, and follows a new master.",
         reason="redis-py has no public name for its socket, or hook for connecting.",
         loss="The worker cannot use Redis",
-        code="broker/redis",
+        code="broker/redis celery_compat/results/async_backends.py",
         tested=REDIS,
         private_names={"redis:Connection": "_connect", "redis:Connection()": "_sock"},
     ),
