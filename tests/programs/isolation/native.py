@@ -178,11 +178,11 @@ def events_and_queues(self):
 def threads(self):
     assert (LOCAL.value, in_threads(lambda: LOCAL.value, 1)) == ("set at import", ["default"])
     seen = []
-    VARIABLE.set("inherited")
+    VARIABLE.set("not inherited")
     thread = threading.Thread(target=lambda: seen.append(VARIABLE.get(None)))
     thread.start()
     thread.join(30)
-    assert seen == ["inherited"]
+    assert seen == [None]
     assert not STARTED.is_alive()
     for each in UNSTARTED, (thread := Thread()):
         each.start()
