@@ -11,7 +11,6 @@ from __future__ import annotations
 import functools
 import logging
 import os
-import signal
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -27,14 +26,12 @@ from celery.app.task import Context
 
 from greenworker.app.context import CURRENT
 from greenworker.broker.delivery import Delivery
-from greenworker.broker.publisher import Replacement
-from greenworker.broker.replacer import Addition, Fate
 from greenworker.broker.results.record import Record
 from greenworker.broker.results.store import BufferedResults
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.fast_path import FastTracer, count_accepted
 from greenworker.celery_compat.handoff import CeleryHandoff
-from greenworker.celery_compat.held_retries import HeldRetries
+from greenworker.celery_compat.publishing import send_postponed
 from greenworker.celery_compat.requests import CeleryRequest, exception_info
 from greenworker.celery_compat.results.backends import OUTAGE_TIMEOUT
 from greenworker.celery_compat.results.batched import document_writer
@@ -43,8 +40,8 @@ from greenworker.celery_compat.running_tasks import patch_active_requests
 from greenworker.celery_compat.tasks import make_interruptible
 from greenworker.errors import EncodeError, NotRegistered, Retry, WorkerLostError
 from greenworker.execution.chords import Chords
-from greenworker.execution.executor import RETURNED_NONE, TaskExecutor, stopped
-from greenworker.execution.interruption import TimedCalls
+from greenworker.execution.executor import RETURNED_NONE, TaskExecutor, stopped, with_traceback
+from greenworker.execution.interruption import CatchableLimit, TimedCalls, TimeLimits
 from greenworker.execution.links import Link, LinkBuilder, abandoned_by, later_tasks
 from greenworker.execution.middleware.base import HookLists
 from greenworker.execution.middleware.reporting import TaskLog
@@ -61,6 +58,7 @@ from greenworker.execution.outcome import (
 )
 from greenworker.execution.request import Request
 from greenworker.execution.settlement import RESULT_LOST, UNSENDABLE, Operation, Settler, log_unsent_links
+from greenworker.execution.subprocesses import kill_subprocesses
 from greenworker.pool.base import Run
 from greenworker.protocol.dead_letters import UNKNOWN
 from greenworker.protocol.message import TaskMessage, embed
@@ -89,7 +87,10 @@ class CeleryExecutor(TaskExecutor):
         CURRENT.set(request)
         for before in hooks.before_run:
             before(request)
-        outcome = self._trace(cast(CeleryRequest, request), run)
+        request = cast(CeleryRequest, request)
+        outcome = self._trace(request, run)
+        if request.postponed:
+            send_postponed(request)
         for after in hooks.after_run:
             after(request, outcome)
         return outcome
@@ -125,6 +126,12 @@ class CeleryExecutor(TaskExecutor):
             request.celery.on_success((True, value, runtime))
         return _outcome(request, info.retval, value.traceback)
 
+    def _kind_of_limits(self, request: Request) -> tuple[type[TimeLimits], type[BaseException]]:
+        error = cast(CeleryRequest, request).task.hard_limit_error
+        if error is None:
+            return super()._kind_of_limits(request)
+        return CatchableLimit, error
+
     def _tracer(self, task: Any) -> Any:
         """Return the tracer of ``task``. It is built on the first run, when any instrumentation is already in place."""
         if task.__trace__ is None:
@@ -139,6 +146,10 @@ def _escaped_outcome(request: CeleryRequest, run: Run, exc: BaseException) -> Ou
     That happens for a BaseException, such as asyncio's CancelledError, and when the result cannot be stored. If it
     still cannot be stored, this raises and the message is requeued.
     """
+    limit = request.time_limit
+    if limit is not None and request.is_uncaught_limit(exc):
+        kill_subprocesses(request)
+        return with_traceback(TimedOut(limit), exc)
     would_kill_child = isinstance(exc, SystemExit | KeyboardInterrupt | MemoryError)
     if would_kill_child:
         run.interrupted = run.interrupted or exc
@@ -188,11 +199,6 @@ class CelerySettler(Settler):
 
     app: CeleryClient
 
-    def __init__(self, **services: Any) -> None:
-        super().__init__(**services)
-        self._held = HeldRetries(self._replacer, self.timer)
-        self.app.on_successor = self._held.hold
-
     def settle(self, request: Request, outcome: Outcome) -> None:
         request = cast(CeleryRequest, request)
         if not request.trace.reported:
@@ -201,6 +207,9 @@ class CelerySettler(Settler):
 
     def _report(self, request: CeleryRequest, outcome: Outcome) -> Outcome:
         """Report an outcome to Celery's Request, unless that would fail a task that has succeeded or has a retry."""
+        was_cleaning_up = isinstance(outcome, Requeued) and request.is_revoke_reported and not request.has_succeeded
+        if was_cleaning_up:
+            outcome = Revoked("terminated")
         is_lost = isinstance(outcome, Requeued) and request.delivery.settled is not None
         if is_lost and request.has_successor:
             return Ignored()
@@ -224,16 +233,6 @@ class CelerySettler(Settler):
     def _write(self, record: Record, stored: Callable[[], None]) -> None:
         record.stored = stored
         self.app.results_writer.store.writer.put(record)
-
-    def successors(self, request: Request) -> Sequence[Link]:
-        """Return the task's retry or replacement, to be published before the ack unless the message is requeued."""
-        state = cast(CeleryRequest, request).trace
-        successors = state.successors
-        state.successors = ()
-        return successors
-
-    def put_link(self, request: Request, entry: Addition | Replacement, done: Callable[[Fate], None]) -> None:
-        self._held.put(cast(CeleryRequest, request), entry, done)
 
     def open_chords(self) -> tuple[Chords, BufferedResults] | None:
         writer = self.app.results_writer
@@ -262,20 +261,26 @@ class CelerySettler(Settler):
 
     def fail_workflow(self, message: TaskMessage, exc: Exception) -> None:
         """Count the parts that Celery's code has missed in ``refuse``."""
-        self.count_now(later_tasks(message.chain or ()), FAILURE, exc)
+        if not isinstance(exc, NotRegistered):
+            self.count_now(later_tasks(message.chain or ()), FAILURE, exc)
 
     def refuse(
         self, message: TaskMessage, delivery: Delivery, exc: Exception, kind: str = UNKNOWN, reason: str = ""
     ) -> None:
-        """See Settler.refuse."""
+        """See Settler.refuse. As in Celery, an unknown task leaves its workflow alone.
+
+        The project may send it to a newer worker, with a dead-letter exchange or from a receiver of task_unknown.
+        """
         fields = {name: getattr(message, name) for name in REFUSED_FIELDS}
-        context = Context(fields, delivery_info={}, **embed(message))
-        if message.errbacks:  # otherwise leave them out of an extended result, as Celery does
-            context.update(task=message.task, args=message.args, kwargs=message.kwargs)
-        backend = self.app.celery.backend
+        context = Context(fields, delivery_info={})
         failure = exc
         if isinstance(exc, NotRegistered):
             failure = celery_errors.NotRegistered(message.task)
+        else:
+            context.update(embed(message))
+        if context.errbacks:  # otherwise leave them out of an extended result, as Celery does
+            context.update(task=message.task, args=message.args, kwargs=message.kwargs)
+        backend = self.app.celery.backend
         try:
             backend.mark_as_failure(message.id, failure, request=context)
         except celery_errors.Reject:
@@ -297,13 +302,10 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
             _report_timeout(celery, limit)
             if request.trace.requeue is not None:
                 return Rejected(f"its time limit of {limit:g} s was exceeded", request.trace.requeue)
-        case Revoked(reason, named):
-            terminated = reason == "terminated"
-            expired = reason == "expired"
-            signum = (named or signal.SIGTERM) if terminated else None
-            celery._announce_revoked(reason, terminated, signum, expired)
-            if terminated or abandoned_by(request.message, outcome):
-                _revoke_workflow(request, reason, call_errbacks=terminated)
+        case Revoked(reason):
+            request.report_revoked(outcome)
+            if abandoned_by(request.message, outcome):
+                _revoke_chain(request, reason)
         case Requeued(terminated=False) if request.delivery.settled is not None:
             OUTAGE_TIMEOUT.set(0.0)  # a shutdown has no time to wait for an unavailable result backend
             lost = "The worker stopped while the task was running, and its message had been acked early"
@@ -322,14 +324,16 @@ def _report_to_celery(request: CeleryRequest, outcome: Outcome) -> Outcome:
     return outcome
 
 
-def _revoke_workflow(request: CeleryRequest, reason: str, *, call_errbacks: bool) -> None:
-    """Pass a revoke on to the rest of the task's chain. Celery does that only for failures."""
-    if not (request.message.chain or request.message.errbacks):
-        return
+def _revoke_chain(request: CeleryRequest, reason: str) -> None:
+    """Pass a revoke on to the rest of the task's chain, which Celery leaves pending.
+
+    No errback is called: it might place elsewhere the order that a user has just cancelled.
+    """
     context = Context(request.tracer_request(), chord=None)  # the task itself is counted already
     exc = celery_errors.TaskRevokedError(reason)
     stores = request.celery.store_errors
-    request.task.celery.backend.mark_as_failure(request.id, exc, None, context, stores, call_errbacks, REVOKED)
+    backend = request.task.celery.backend
+    backend.mark_as_failure(request.id, exc, None, context, stores, call_errbacks=False, state=REVOKED)
 
 
 def _report_timeout(celery: Any, limit: float) -> None:
@@ -354,7 +358,7 @@ def _report_timeout(celery: Any, limit: float) -> None:
 
 
 class CeleryLinks(LinkBuilder):
-    """Builds no links, because Celery's code sends them. Only a task's retry or replacement is sent through here."""
+    """Builds no links, because Celery's code sends them. Only dead letters and requeued copies are sent here."""
 
     def of(self, request: Request, outcome: Outcome) -> list[Link]:
         return []

@@ -10,10 +10,8 @@ from __future__ import annotations
 import functools
 import inspect
 import json
-import math
 import signal
 from collections.abc import Callable, Mapping
-from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -34,21 +32,18 @@ from greenworker.app.task import Task
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.consumer.handlers import ReceivedMessage
 from greenworker.errors import StopTask
+from greenworker.execution.inflight import RETRY_SENT
 from greenworker.execution.request import Request, Stage, cache_run_options
 from greenworker.protocol.message import Envelope, TaskMessage, as_sent, embed, encode_task
 from greenworker.protocol.waiting import WAITING_SINCE
 
 if TYPE_CHECKING:
-    from concurrent.futures import Future
+    from threading import Thread
 
     from greenworker.broker.publisher import Outgoing
-    from greenworker.broker.replacer import Fate
     from greenworker.broker.results.record import Record
     from greenworker.execution.executor import StartLimits
-    from greenworker.execution.links import Link
-
-BEFORE_NEXT_STEP: ContextVar[CeleryRequest | None] = ContextVar("before_next_step", default=None)
-"""While the next step of a chain is being sent: the request whose settler is to publish it."""
+    from greenworker.execution.outcome import Revoked
 
 
 class CeleryTask(Task):
@@ -57,6 +52,7 @@ class CeleryTask(Task):
     app: CeleryClient
     celery: Any
     request_class: Any  # celery.worker.request.Request or the project's subclass
+    hard_limit_error: type[BaseException] | None = None  # set if its hard limit is a CatchableLimit
 
     @property
     def declared_function(self) -> Callable[..., Any]:
@@ -96,7 +92,6 @@ class TraceState:
     * ``record``: the result for the settler to store (``results/batched``).
     * ``uncounted``: it has succeeded, and the settler is to count it as a part of its chord.
     * ``result_repr``: Celery's text for the return value, if it has been made.
-    * ``successors``: the task's retry, replacement or next step, for the settler to publish (``publishing``).
     """
 
     reported: bool = False
@@ -104,18 +99,18 @@ class TraceState:
     record: Record | None = None
     uncounted: bool = False
     result_repr: str | None = None
-    successors: tuple[Link, ...] = ()
 
 
 class CeleryRequest(Request):
     """A request with the extra state that Celery needs. All but ``trace`` concerns only the current process.
 
     * ``announced``: Celery's strategy has logged the message and sent task_received.
-    * ``continued_at``: when the body sent its retry or replacement (monotonic).
-    * ``has_handled_sigterm``: a terminate was left to the task's own handler, in its child.
+    * ``is_continued``: the body has sent its retry or replacement.
+    * ``is_revoke_reported``: ``report_revoked`` has succeeded.
+    * ``revoke_reporter``: the thread that calls that while a terminated task cleans up in its child.
     * ``start_limits``: starts the time limits. Set by the executor until the run reaches the task body.
     * ``on_fast_path``: it runs without Celery's tracer (``fast_path``), from task_prerun until after task_postrun.
-    * ``fates``: the successors that are being published, if the worker holds their only copy (``held_retries``).
+    * ``postponed``: a retry or replacement that cannot be sent before the run has ended (``publishing``).
     """
 
     __slots__ = (
@@ -123,10 +118,11 @@ class CeleryRequest(Request):
         "_celery",
         "_celery_context",
         "announced",
-        "continued_at",
-        "fates",
-        "has_handled_sigterm",
+        "is_continued",
+        "is_revoke_reported",
         "on_fast_path",
+        "postponed",
+        "revoke_reporter",
         "start_limits",
         "trace",
     )
@@ -135,11 +131,12 @@ class CeleryRequest(Request):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.announced = self.on_fast_path = self.has_handled_sigterm = False
+        self.announced = self.on_fast_path = self.is_revoke_reported = False
+        self.revoke_reporter: Thread | None = None
         self.start_limits: StartLimits | None = None
         self.trace = TraceState()
-        self.continued_at = math.inf
-        self.fates: dict[Outgoing, Future[Fate]] | None = None
+        self.is_continued = False
+        self.postponed: tuple[Outgoing, ...] = ()
         self._celery: Any = None
         self._celery_context: Any = None
 
@@ -151,7 +148,24 @@ class CeleryRequest(Request):
 
     @property
     def has_successor(self) -> bool:
-        return self.fates is not None
+        return self.is_continued and self.delivery.settled is not None
+
+    def note_successor(self) -> None:
+        """Record that the task's retry or replacement is on the broker, so that no crash or stop calls its errbacks."""
+        self.is_continued = True
+        entry = self.inflight
+        if entry is not None:
+            entry.mark(RETRY_SENT)
+        self.task.app.on_successor(self)
+
+    def report_revoked(self, outcome: Revoked) -> None:
+        """Have Celery's Request store REVOKED, fail the task's chord and send task_revoked, unless it has. Blocks."""
+        if self.is_revoke_reported:
+            return
+        terminated = outcome.reason == "terminated"
+        signum = (outcome.signum or signal.SIGTERM) if terminated else None
+        self.celery._announce_revoked(outcome.reason, terminated, signum, outcome.reason == "expired")
+        self.is_revoke_reported = True
 
     @property
     def soft_time_limit(self) -> float | None:
@@ -168,6 +182,11 @@ class CeleryRequest(Request):
         if "time_limit" in self.task.ignored_limits:
             return None
         return self.message.time_limit or (self.task.for_runs or cache_run_options(self.task)).time_limit or None
+
+    def is_uncaught_limit(self, exc: BaseException) -> bool:
+        """Return whether Celery's gevent pool would take ``exc``, which has ended the task, for its hard limit."""
+        error = self.task.hard_limit_error
+        return error is not None and isinstance(exc, error) and self.time_limit is not None
 
     def result_repr(self, value: Any) -> str:
         """See Request. This is Celery's text, which has the task's ``resultrepr_maxsize``."""

@@ -166,7 +166,8 @@ def _interruptible(
                 request.end_body(has_returned)
         except BaseException as exc:
             assert request.run is not None
-            if isinstance(exc, StopTask | SystemExit) or isinstance(request.run.interrupted, DeadlockError):
+            is_stopped = isinstance(exc, StopTask | SystemExit) or request.is_uncaught_limit(exc)
+            if is_stopped or isinstance(request.run.interrupted, DeadlockError):
                 roll_back_stopped(request.run, timed)  # now, because a receiver of task_postrun may commit
             raise
 
@@ -184,8 +185,10 @@ def _with_timeout(
         if not isinstance(request, CeleryRequest) or (run := request.run) is None or run.interruptible:
             return hook(*args, **kwargs)  # called by the project's own code
         discard_pending_throws()  # a time limit may have fired just as the body returned
+        # What Celery's Request calls after the run, such as on_failure after a hard limit, has no limit in Celery.
+        timeout = None if request.trace.reported else request.time_limit
         try:
-            return timed(request.time_limit).call(lambda: hook(*args, **kwargs), run)
+            return timed(timeout).call(lambda: hook(*args, **kwargs), run)
         except OvertimeError as exc:
             logger.error("Task %s: its hook %s was interrupted: %s", request, name, exc)
             if name == "before_start":  # Celery's tracer then fails the task without running it

@@ -118,6 +118,7 @@ class Backend:
 
     name: str  # "gevent", "eventlet" or "native"
     green: bool
+    timeout_error: type[BaseException] | None = None  # what Celery's pool of this name raises at a hard limit
     make_waiter: Callable[[], LoopWaiter]  # for the calling loop
     make_runner: Callable[[], SlotRunner]  # its slots run in the calling thread's hub
     make_caller: Callable[[], HubCaller]  # for the calling thread's hub, which only green backends have
@@ -160,7 +161,7 @@ class Backend:
         """
 
     def install_context_inheritance(self) -> None:
-        """Make every new greenlet start with a copy of its spawner's ``contextvars``.
+        """Make every new greenlet start with ``context_for_thread``.
 
         Neither gevent nor eventlet does this by default. It puts the task's id on log lines from greenlets that the
         task spawns. Call once per process. Does nothing with native threads.

@@ -197,6 +197,7 @@ class GeventBackend(Backend):
 
     name = "gevent"
     green = True
+    timeout_error = gevent.Timeout
     make_waiter = GeventWaiter
     make_runner = GeventRunner
     make_caller = GeventCaller
@@ -253,7 +254,7 @@ def _use_hub(hub: Any) -> Iterator[None]:
 
 
 def inherit_context(spawned: greenlet) -> None:
-    """Give the unstarted greenlet ``spawned`` a copy of the current context."""
+    """Give the unstarted greenlet ``spawned`` the worker's own context variables."""
     spawned.gr_context = context_for_thread()
 
 

@@ -5,7 +5,7 @@ notifications, from ``async_backends``.
 
 While the backend is unavailable, finished tasks wait for it in their slots, because their messages are still unacked
 or, with early acks, they hold the only copy of the result. ``Outage`` coordinates their retries. The state RETRY is
-dropped instead: the task's retry is sent after it, and with an early ack, it would be lost with the worker.
+dropped instead: the task's retry is on its way, and a late write could overwrite the state of that run.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from celery.backends.base import Backend
 from celery.exceptions import Reject, TimeoutError
 
 from greenworker.base.observations import report_result_wait
-from greenworker.celery_compat.held_retries import MAX_HOLD
 from greenworker.celery_compat.requests import own_request
 from greenworker.protocol.results import READY_STATES, RETRY
 
@@ -42,6 +41,7 @@ OUTAGE_TIMEOUT: ContextVar[float] = ContextVar("greenworker_outage_timeout", def
 """Seconds that a caller waits out an outage. RabbitMQ closes the channel of a message unacked for 30 minutes."""
 
 TIMED_OUT: ContextVar[bool] = ContextVar("greenworker_timed_out", default=False)  # for the rest of the task's run
+IS_REPEATABLE: ContextVar[bool] = ContextVar("is_repeatable", default=False)  # during the calls of an Outage
 IS_ONLY_ATTEMPT: ContextVar[bool] = ContextVar("greenworker_only_attempt", default=False)  # see ``Outage.try_once``
 
 type Pause = Callable[[float], object]  # returns after the given seconds, or earlier on a notification
@@ -102,7 +102,7 @@ class Outage:
         while self._available.is_set() or self._wait(deadline):
             successes = self._successes
             try:
-                value = call()
+                value = _call_repeatable(call)
             except Exception as exc:
                 failures += self._successes != successes
                 if failures == MAX_FAILURES or not is_outage(exc):
@@ -126,7 +126,7 @@ class Outage:
             self._tried_at = time.monotonic()
         token = IS_ONLY_ATTEMPT.set(True)
         try:
-            value = call()
+            value = _call_repeatable(call)
         except Exception as exc:
             if not is_outage(exc):
                 raise
@@ -175,6 +175,14 @@ class Outage:
                 return True
 
 
+def _call_repeatable(call: Callable[[], Any]) -> Any:
+    token = IS_REPEATABLE.set(True)
+    try:
+        return call()
+    finally:
+        IS_REPEATABLE.reset(token)
+
+
 def is_outage(exc: BaseException) -> bool:
     """Return whether ``exc`` indicates an outage rather than a rejected result."""
     return isinstance(exc, OSError) or any(kind.__name__ in _OUTAGE_ERRORS for kind in type(exc).__mro__)
@@ -205,12 +213,10 @@ class SharedBackend(Backend):  # type: ignore[misc]
         return super().mark_as_retry(task_id, *args, **kwargs)
 
     def _is_overtaken(self, task_id: str) -> bool:
-        """Return whether a run has gone on for so long that its retry has already ended, or has been revoked."""
+        """Return whether the retry of the running task has already ended, or has been revoked."""
         request = own_request(task_id)
         read = getattr(self, "_get_task_meta_for", None)
-        if request is None or read is None or request.acks_late:
-            return False
-        if time.monotonic() - request.continued_at < MAX_HOLD:
+        if request is None or read is None:
             return False
         meta = self.outage.try_once(partial(_without_retries(read), task_id))
         return meta is not None and meta["status"] in READY_STATES
