@@ -75,7 +75,10 @@ def test_effects(request: pytest.FixtureRequest, tmp_path: Path, redis_url: str,
         if pool == "prefork":
             worker = CeleryWorker(tmp_path, "project", environ, arguments, pool="prefork", start_timeout=TIMEOUT)
         else:
-            ini = {"worker": {"database_connections": 20}, "task": {"isolation": "green"}}
+            ini = {
+                "worker": {"database_connections": 20, "share_database_connections": "yes"},
+                "task": {"isolation": "green"},
+            }
             worker = Worker(tmp_path, app="project", ini=ini, environ=environ, arguments=arguments)
         with worker:
             results = [client.send_task("work", [number]) for number in NUMBERS]

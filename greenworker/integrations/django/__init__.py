@@ -1,14 +1,15 @@
-"""Shares Django's database and cache connections among tasks, and releases them after each.
+"""Limits or shares Django's database and cache connections among tasks, and releases them after each.
 
 Django keeps a connection per thread, and therefore per green thread. A thousand tasks would open a thousand, while
-PostgreSQL allows a hundred by default, and each new one costs it several milliseconds of CPU time. So a task borrows
-one only for a query or a transaction::
+PostgreSQL allows a hundred by default. So a task waits for a permit before it connects, and by default keeps its
+session until it ends. We cannot see what triggers and stored functions leave in a session, so only with the operator's
+``share_database_connections`` does a task borrow one for just a query or a transaction::
 
     order = Order.objects.get(pk=1)  # waits for a permit, borrows a session, and gives both back
     requests.post(order.url)  # holds neither
 
-``connections`` sets this up. It mixes ``pooled_connection`` into Django's classes, which borrows from the worker's
-``database_pool``. ``database_limits`` and ``database_servers`` decide how large that pool may be.
+``connections`` sets this up. It mixes ``limited_connections`` or ``pooled_connection`` into Django's classes, which ask
+the worker's ``database_pool``. ``database_limits`` and ``database_servers`` decide how large that pool may be.
 
 Terms:
 
@@ -25,8 +26,8 @@ Terms:
   is the number of borrowers that it admits.
 * The pool *stalls* if no permit changes hands for a while. That may be a deadlock, so it admits a few more borrowers,
   the *overflow*.
-* The *baseline* is how many tasks Celery would run at once with the same flags. The limit may rise to that *ceiling*
-  while the server has *headroom*, which means free connections.
+* The *baseline* is how many tasks Celery would run at once with the same flags. The limit may rise to that *ceiling*,
+  or without sharing to the concurrency, while the server has *headroom*, which means free connections.
 * A *pooler* is a proxy in front of the server, such as PgBouncer.
 * An *own pool* is one that the project has configured: Django's ``OPTIONS["pool"]``, or django-db-geventpool. It is
   ``connection.pool``, whereas ours is ``connection.shared_pool``. It keeps the idle sessions, and we only add permits.

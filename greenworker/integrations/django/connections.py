@@ -6,17 +6,21 @@ import functools
 import importlib
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from greenworker.base.shared_flag import SharedFlag
 from greenworker.errors import SettingsError
 from greenworker.green.base import Backend
-from greenworker.integrations.django.database_limits import SERVERLESS_VENDORS, database_limits
-from greenworker.integrations.django.database_pool import WAIT_TIMEOUT, DatabasePool
+from greenworker.integrations.django.database_limits import SERVERLESS_VENDORS, database_limits, own_pool_size
+from greenworker.integrations.django.database_pool import UNSHARED_TIMEOUT, WAIT_TIMEOUT, DatabasePool
 from greenworker.integrations.django.database_servers import DjangoHeadroom
 from greenworker.integrations.django.limited_connections import UnsharedConnection
-from greenworker.integrations.django.pooled_connection import PooledConnection
+from greenworker.integrations.django.pooled_connection import (
+    InheritedConnection,
+    PersistentConnection,
+    PooledConnection,
+)
 from greenworker.integrations.django.session_values import ValueReaders
 from greenworker.integrations.django.touches import TENANT_BACKENDS, TouchLog, backend_toucher
 from greenworker.settings.baseline import Baseline
@@ -27,9 +31,10 @@ def share_connections(
     backend: Backend,
     size: int,
     children: Callable[[], int] = lambda: 0,
-    timeout: float = WAIT_TIMEOUT,
+    timeout: float | None = None,
     *,
     share: bool | str = True,
+    slots: int = 0,
     reuse_max: int = 0,
     baseline: Baseline | None = None,
     is_explicit: bool = False,
@@ -41,7 +46,9 @@ def share_connections(
     The calling thread keeps Django's plain connections, because it runs the consumer and must never wait.
 
     * ``children`` returns how many connections the child processes may be holding.
+    * ``timeout`` replaces the usual limits on a task's wait.
     * ``share`` is the setting ``share_database_connections``: True, ALWAYS, or False to apply only the limit.
+    * ``slots`` is the concurrency, to which the limit can grow without sharing.
     * ``reuse_max`` is CELERY_DB_REUSE_MAX.
     * ``is_explicit`` says that the operator has chosen ``size``. Otherwise the limit can grow to the ``baseline``, and
       shrinks to fit a small server.
@@ -49,17 +56,23 @@ def share_connections(
     * ``has_sessions`` tells the child processes whether the pool has any sessions open.
     """
     db = sys.modules["django.db"]
-    limits = database_limits(size, baseline, is_explicit=is_explicit)
+    unshared_slots = 0 if share else slots
+    limits = database_limits(size, baseline, is_explicit=is_explicit, unshared_slots=unshared_slots)
+    own_pools = 1
+    if baseline is not None and baseline.is_prefork:
+        own_pools = max(baseline.processes, unshared_slots)
+        if not share and not reuse_max:
+            _use_pooled_sessions_once(db)
 
     def usual_limit(usable_on_server: int) -> int:
         """Return how many tasks to admit, given how many of the server's connections we may use."""
         connections = size
         if not is_explicit:
             # Leave room on a small server, which would otherwise refuse the extra connections that end a deadlock.
-            # But do not go below the ceiling for that, since Celery would open as many.
-            # With size 20, a share of 8 gives 8 if the ceiling is 4, and 12 if the ceiling is 12.
+            # But do not go below what Celery would open.
+            # With size 20, a share of 8 gives 8 if Celery would open 4, and 12 if it would open 12.
             share_of_server = usable_on_server // processes
-            fitting = max(share_of_server, limits.ceiling)
+            fitting = max(share_of_server, limits.in_celery)
             connections = min(size, fitting)
         return limits.usual(connections - children())
 
@@ -69,10 +82,12 @@ def share_connections(
         backend,
         usual_limit,
         limits.overflow,
-        timeout,
+        timeout or WAIT_TIMEOUT,
         children=children,
         has_sessions=has_sessions,
-        celery_limit=limits.ceiling if is_threaded else 0,
+        celery_limit=limits.in_celery if is_threaded else 0,
+        is_shared=bool(share),
+        permit_timeout=timeout or (WAIT_TIMEOUT if share else UNSHARED_TIMEOUT),
     )
     touch_log = TouchLog(pool)
     db.connections.greenworker_touch_log = touch_log  # The worker's diagnostics read it from there.
@@ -84,9 +99,8 @@ def share_connections(
         _run_receivers_once_per_session()
 
     @functools.cache
-    def with_mixin(backend_class: type) -> type:
+    def with_mixin(mixin: type, backend_class: type) -> type:
         """Return a subclass of a backend's DatabaseWrapper that uses the pool, and passes for the original."""
-        mixin = PooledConnection if share else UnsharedConnection
         class_attributes = {
             "__module__": backend_class.__module__,
             # Django sends connection_created with ``sender=self.__class__``. A receiver that has subscribed to the
@@ -97,7 +111,7 @@ def share_connections(
             "touch_log": touch_log,
             "value_readers": value_readers,
             "headroom": headroom,
-            "celery_processes": 1 if baseline is None else baseline.processes,
+            "own_pools": own_pools,
             "reuse_max": reuse_max,
             "trusts_sql": trusts_sql,
             "always_touched_by": None if trusts_sql else backend_toucher(backend_class),
@@ -112,11 +126,38 @@ def share_connections(
         backend_class = load_backend(settings["ENGINE"]).DatabaseWrapper
         if backend_class.vendor in SERVERLESS_VENDORS or threading.get_ident() == consumer_thread:
             return backend_class(settings, alias)
-        pooled_class = with_mixin(backend_class)
+        mixin = PooledConnection if share else _mixin_without_sharing(settings, baseline, reuse_max)
+        pooled_class = with_mixin(mixin, backend_class)
         return pooled_class(settings, alias)
 
     db.connections.create_connection = create_connection
     return pool
+
+
+def _mixin_without_sharing(database: Mapping[str, Any], baseline: Baseline | None, reuse_max: int) -> type:
+    """Return the mixin that closes or reuses a run's session afterwards as the project's own worker would."""
+    if baseline is None or own_pool_size(database) is not None:  # Such a pool gets the session back, and decides.
+        return UnsharedConnection
+    is_celery_project = baseline.pool is not None
+    if not is_celery_project:
+        return UnsharedConnection if database["CONN_MAX_AGE"] == 0 else PersistentConnection
+    # Celery's green pools start a thread for each task, so CELERY_DB_REUSE_MAX has no effect in them.
+    if reuse_max and not baseline.is_patched:
+        return InheritedConnection
+    return UnsharedConnection
+
+
+def _use_pooled_sessions_once(db: Any) -> None:
+    """Make Django's own pools replace each session that comes back. Celery's prefork closes them after each task."""
+    for alias, database in db.connections.settings.items():
+        pool_options = database["OPTIONS"].get("pool")
+        if not pool_options:
+            continue
+        connection = db.connections[alias]
+        connection.close()
+        connection.close_pool()  # The import may have created it, with the old options.
+        given = {} if pool_options is True else pool_options
+        database["OPTIONS"] = {**database["OPTIONS"], "pool": {**given, "max_lifetime": 0}}
 
 
 def check_sharing(share: bool | str) -> None:

@@ -2,7 +2,8 @@
 
 Rule: allow as many as Celery would. The size of a project's own pool is meant for one process. So that size holds if
 Celery would run all tasks in one process, and grows if the worker replaces the many processes of prefork. The limit
-only exceeds ``database_connections`` if the server reports free connections (see ``database_servers``).
+only exceeds ``database_connections`` if the server reports free connections (see ``database_servers``). Without
+sharing, each running task needs a session, so the limit may rise to the concurrency.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ class DatabaseLimits:
     least: int  # This many are allowed even if child processes take all of ``database_connections``.
     most: int  # Up to this many are allowed without asking the server.
     ceiling: int  # The limit may rise to this if the server has room.
+    in_celery: int  # Celery would open this many without asking. It is NEVER_RAISED wherever the ceiling is.
     overflow: int = 0  # This many more are allowed during a stall. A project's own pool cannot overflow.
 
     def usual(self, available: int) -> int:
@@ -38,21 +40,28 @@ class DatabaseLimits:
         return max(self.least, min(available, self.most))
 
 
-def database_limits(size: int, baseline: Baseline | None, *, is_explicit: bool) -> DatabaseLimits:
-    """Return the limits that suit all databases. ``size`` is this process's share of ``database_connections``."""
+def database_limits(
+    size: int, baseline: Baseline | None, *, is_explicit: bool, unshared_slots: int = 0
+) -> DatabaseLimits:
+    """Return the limits that suit all databases.
+
+    ``size`` is this process's share of ``database_connections``. ``is_explicit`` says that the operator has set that.
+    ``unshared_slots`` is the concurrency if each run keeps its session, and otherwise 0.
+    """
     databases = sys.modules["django.db"].connections.settings.values()
-    limits = [_limits_of(database, size, baseline, is_explicit=is_explicit) for database in databases]
+    limits = [_limits_of(database, size, baseline, unshared_slots, is_explicit=is_explicit) for database in databases]
     # One permit covers all databases, so the strictest value of each bound counts.
     strictest = DatabaseLimits(
         least=min(each.least for each in limits),
         most=min(each.most for each in limits),
         ceiling=min(each.ceiling for each in limits),
+        in_celery=min(each.in_celery for each in limits),
         overflow=min(each.overflow for each in limits),
     )
     if AS_IN_CELERY.is_set and any(map(_has_blocking_driver, databases)):
         # A wait for a permit would let other tasks run between two queries. A session is only held up by a task that
         # yields in a transaction or after raw SQL, and Celery would have one for that task too.
-        return replace(strictest, least=max(strictest.least, strictest.ceiling))
+        return replace(strictest, least=max(strictest.least, strictest.in_celery))
     return strictest
 
 
@@ -65,18 +74,17 @@ def _has_blocking_driver(database: Mapping[str, Any]) -> bool:
 
 
 def _limits_of(
-    database: Mapping[str, Any], size: int, baseline: Baseline | None, *, is_explicit: bool
+    database: Mapping[str, Any], size: int, baseline: Baseline | None, unshared_slots: int, *, is_explicit: bool
 ) -> DatabaseLimits:
-    """Return the limits for one entry of DATABASES.
-
-    ``size`` is this process's share of ``database_connections``. ``is_explicit`` says that the operator has set that.
-    """
+    """Return the limits for one entry of DATABASES. For the other arguments, see ``database_limits``."""
     if baseline is None or is_explicit:
+        in_celery = NEVER_RAISED
         ceiling = NEVER_RAISED
     else:
-        ceiling = baseline.tasks_at_once
+        in_celery = baseline.tasks_at_once
+        ceiling = max(in_celery, unshared_slots)
     overflow = max(1, size // OVERFLOW_DIVISOR)
-    default_limits = DatabaseLimits(least=1, most=size, ceiling=ceiling, overflow=overflow)
+    default_limits = DatabaseLimits(least=1, most=size, ceiling=ceiling, in_celery=in_celery, overflow=overflow)
     own_size = own_pool_size(database)
     if own_size is None:
         return default_limits
@@ -88,13 +96,16 @@ def _limits_of(
         if is_explicit or not celery_has_one_process:
             return default_limits
         if own_size <= size:  # Celery would open no more than we allow already, so the limit need not rise.
-            return replace(default_limits, ceiling=NEVER_RAISED)
+            return replace(default_limits, ceiling=NEVER_RAISED, in_celery=NEVER_RAISED)
 
     if baseline is not None and baseline.is_prefork:
         # Each process of prefork would have such a pool, so every running task could get a connection.
-        return DatabaseLimits(least=own_size, most=max(own_size, baseline.tasks_at_once), ceiling=ceiling)
+        most = max(own_size, baseline.tasks_at_once)
+        return DatabaseLimits(least=own_size, most=most, ceiling=ceiling, in_celery=in_celery)
     # All tasks would share this one pool under Celery too, so its size is the limit.
-    return DatabaseLimits(least=own_size, most=own_size, ceiling=min(own_size, ceiling))
+    return DatabaseLimits(
+        least=own_size, most=own_size, ceiling=min(own_size, ceiling), in_celery=min(own_size, in_celery)
+    )
 
 
 def has_gevent_pool(database: Mapping[str, Any]) -> bool:

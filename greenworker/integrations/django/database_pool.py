@@ -17,6 +17,8 @@ Invariants:
 * Tasks that hold permits may be waiting for a task that has none. So if no permit has changed hands for STALL_TIMEOUT,
   the first waiter may exceed the limit, up to a bound. A logging handler that writes to the database holds a lock that
   all tasks need, so it goes first and may exceed the limit at once.
+* After such a stall, a few subtasks exceed the limit without waiting for the next one: see ``subtasks``.
+* A wait only times out if no permit changes hands, because a long queue that moves is no fault.
 * In place of Celery's pool of threads, a task that has waited long may try to connect, as it would have there.
 * A task's time limits do not run while it waits to be admitted. In prefork it would not have started yet.
 * A refused task waits only for connections that this worker holds. Otherwise it fails, as in prefork.
@@ -43,7 +45,9 @@ from greenworker.base.shared_flag import SharedFlag
 from greenworker.green.base import Backend
 from greenworker.integrations.django.permits import ENDED_TASKS, Borrower, LocalPermit, Permit, Waiter
 from greenworker.integrations.django.sessions import POOLER_QUEUED_AFTER, IdleSessions
+from greenworker.integrations.django.subtasks import ExtraSubtasks
 from greenworker.integrations.pools import PoolState
+from greenworker.protocol.message import TaskMessage
 
 logger = logging.getLogger(__name__)
 
@@ -54,9 +58,13 @@ OVERDUE_SHARE = 0.2  # of the timeout. After it, a task that would not wait in C
 
 # All of the following are seconds.
 WAIT_TIMEOUT = 300.0  # A task waits this long for a permit, because a late task is better than a failed one.
+UNSHARED_TIMEOUT = 3_600.0  # It waits this long without sharing, where each holder keeps its permit for a whole run.
 LONG_WAIT = 10.0  # A longer wait is logged.
+SHORTAGE_AFTER = 5.0  # Without sharing, it is logged if some task or other has been waiting for this long.
+SHORTAGE_INTERVAL = 600.0  # That may last as long as a backlog, so it is not repeated sooner.
 WARNING_INTERVAL = 60.0  # The same warning is not repeated sooner.
 STALL_TIMEOUT = 3.0  # If no permit changes hands for this long, we assume a deadlock.
+STALL_MEMORY = 60.0  # For this long after a stall, subtasks may exceed the limit.
 THREAD_TIMEOUT = 10.0  # A task's thread fails after this long if the reserve or the server stays full.
 MAX_HEAD_START = 10.0  # A task's age counts only up to this in the queue, so that long tasks cannot starve new ones.
 CHECK_INTERVAL = 1.0  # We look this often for stalls, for exited threads and for sessions to close.
@@ -67,6 +75,17 @@ DEADLOCK_BACKOFF = 600.0  # It stays lower for longer after a deadlock at a full
 # its sessions to end.
 MAX_IDLE = 3.0
 POOLER_MAX_IDLE = 0.5  # Behind a pooler it is closed sooner, because it may keep other clients waiting.
+
+# What lets more tasks through
+SHARED_ADVICE = (
+    "Shorten transactions and tasks that run raw SQL, or raise [worker] database_connections or the size of Django's "
+    "pool if the server has room"
+)
+UNSHARED_ADVICE = (
+    "Each run keeps its connection until it ends. Raise [worker] database_connections or the size of Django's pool if "
+    "the server has room, or set [worker] share_database_connections = yes if no trigger or stored function leaves "
+    "state in a session. See docs/how-to/connections.md"
+)
 
 
 class LoweredLimit(NamedTuple):
@@ -111,6 +130,8 @@ class DatabasePool:
         children: Callable[[], int],
         has_sessions: SharedFlag,
         celery_limit: int = 0,
+        is_shared: bool = True,
+        permit_timeout: float | None = None,
     ) -> None:
         """Create an empty pool.
 
@@ -119,7 +140,12 @@ class DatabasePool:
         * ``children`` returns how many connections the worker's child processes may be holding.
         * ``has_sessions`` tells those processes whether this pool has any sessions open.
         * ``celery_limit`` is how many tasks have a session at once in Celery's pool of threads, if the project has one.
+        * ``is_shared`` says that tasks return their permits between queries.
+        * ``permit_timeout`` replaces ``timeout`` for the wait for a permit, but not for a full server.
         """
+        self._is_shared = is_shared
+        self._advice = SHARED_ADVICE if is_shared else UNSHARED_ADVICE
+        self._permit_timeout = permit_timeout or timeout
         self._celery_limit = celery_limit
         self._usual_limit = usual_limit
         self._has_sessions = has_sessions
@@ -136,6 +162,9 @@ class DatabasePool:
         self._lock = backend.original("_thread", "RLock")()
         self.sessions = IdleSessions(backend, self._lock)
         self._changed_hands_at = 0.0  # the monotonic time at which a task last acquired or released a permit
+        self._stalled_at = -math.inf  # when the pool was last found full, with no permit changing hands
+        self._shortage_began_at = -math.inf  # Since then, some task or other has been waiting.
+        self._shortage_seen_at = -math.inf
         self._largest_database = Database("default")  # the database whose server allows the most connections
         self._databases = {"default": self._largest_database}  # by alias; the others are added on first use
         self._reset()
@@ -149,6 +178,7 @@ class DatabasePool:
         self._borrowers: dict[Any, Borrower] = {}  # all that hold or wait for a permit, by their key
         self._admitted: set[Borrower] = set()  # those that hold one
         self._reserve_holder: Borrower | None = None  # the one whose threads may use the RESERVE
+        self._subtasks = ExtraSubtasks(self._overflow)
         # This is a heap of the waiters whose borrowers are not admitted. Removing from a heap is slow, so an entry that
         # is out of date stays until it reaches the top.
         self._admission_queue: list[Waiter] = []
@@ -163,6 +193,34 @@ class DatabasePool:
     def has_overflow(self) -> bool:
         """Return whether one more task would be admitted if the others stall."""
         return len(self._admitted) < self._limit_with_backoff() + self._overflow
+
+    def admits_subtask(self, message: TaskMessage) -> bool:
+        """Return whether this task would be admitted although the pool is full, as the holders may wait for it."""
+        now = time.monotonic()
+        with self._lock:
+            if self.seconds_without_progress() >= STALL_TIMEOUT:
+                self._stalled_at = now
+            return now - self._stalled_at < STALL_MEMORY and self._subtasks.has_room_for(message)
+
+    def extra_subtasks(self) -> int:
+        """Return the number of subtasks that are admitted beyond the limit."""
+        return len(self._subtasks.admitted)
+
+    def seconds_without_progress(self) -> float:
+        """Return how long ago a permit last changed hands."""
+        return time.monotonic() - self._changed_hands_at
+
+    def note_shortage(self) -> None:
+        """Note that a task waits for a permit, here or in the scheduler, and warn if that has gone on for a while."""
+        if self._is_shared:  # Short waits are then usual, and ``touches`` reports what keeps sessions from returning.
+            return
+        now = time.monotonic()
+        if now - self._shortage_seen_at > STALL_TIMEOUT:
+            self._shortage_began_at = now
+        self._shortage_seen_at = now
+        if now - self._shortage_began_at >= SHORTAGE_AFTER:
+            text = "Tasks wait for database connections, because all %d are in use. %s"
+            self._warn(text, self._limit_with_backoff(), self._advice, interval=SHORTAGE_INTERVAL)
 
     def free_permits(self) -> int:
         """Return how many more tasks could get a permit at once, or minus the number of those that wait."""
@@ -359,8 +417,12 @@ class DatabasePool:
             if not permit.is_for_log_handler:  # Logging goes on during a deadlock, so it is no sign of progress.
                 self._changed_hands_at = borrower.released_at
             permit.is_for_log_handler = False
+            was_extra_subtask = borrower in self._subtasks.admitted
             self._update_admission(borrower)
             self._grant_to_waiters()
+            if was_extra_subtask:  # The next one takes its place now, and not when it next polls.
+                for waiter in sorted(self._admission_queue):
+                    self._admit_if_subtask(waiter)
 
     def _borrower_for(self, key: Any) -> Borrower:
         """Return the borrower with this key, and create it if there is none. Call with the lock."""
@@ -384,6 +446,7 @@ class DatabasePool:
         if borrower.permits:  # It stays admitted.
             return
         self._admitted.discard(borrower)
+        self._subtasks.admitted.pop(borrower, None)
         if borrower.waiters:
             heapq.heappush(self._admission_queue, borrower.waiters[0])  # Its first thread queues for the whole task.
             return
@@ -415,6 +478,17 @@ class DatabasePool:
         with_waiting_threads = [borrower for borrower in self._admitted if borrower.waiters]
         for borrower in with_waiting_threads:
             self._grant_extra_permits(borrower)
+
+    def _admit_if_subtask(self, waiter: Waiter) -> None:
+        """Admit a waiter beyond the limit if ``admits_subtask`` says so. Call with the lock."""
+        borrower = waiter.permit.borrower
+        if not waiter.is_waiting or borrower.permits:
+            return
+        request = getattr(borrower.key, "subject", None)  # Only a key that is a task's run has a Request.
+        message = getattr(request, "message", None)
+        if message is not None and self.admits_subtask(message):
+            self._subtasks.admitted[borrower] = message
+            self._grant_to_next_thread(borrower)
 
     def _overflow_for(self, waiter: Waiter) -> int:
         """Return by how many borrowers the limit may be exceeded to admit this waiter."""
@@ -461,17 +535,22 @@ class DatabasePool:
             with self._lock:
                 needs_admission = not waiter.permit.borrower.permits
                 is_stalled = self._is_stalled(waiter) and needs_admission
-                self._grant_to_waiters()  # This may end the stall by admitting the overflow, so it comes last.
+                # These two may end the stall by exceeding the limit, so they come last.
+                if self.free_permits() < 0:
+                    self._admit_if_subtask(waiter)
+                self._grant_to_waiters()
+            if needs_admission:
+                self.note_shortage()
             # The two limits differ while the server is full, and then the advice to raise the limit would be wrong.
             if is_stalled and self._limit_with_backoff() == self.limit:
                 self._warn(
                     "None of the %d database connections was released for %g s, and %d task(s) are waiting. Opening up "
-                    "to %d more in case of a deadlock. Shorten transactions and tasks that run raw SQL, or raise "
-                    "[worker] database_connections or the size of Django's pool",
+                    "to %d more in case of a deadlock. %s",
                     self.limit,
                     STALL_TIMEOUT,
                     self._count_waiting(),
                     self._overflow,
+                    self._advice,
                 )
             is_granted = waiter.granted.wait(min(CHECK_INTERVAL, self.timeout))
             if is_granted:
@@ -498,13 +577,11 @@ class DatabasePool:
                 "keeps its connection after raw SQL: start fewer threads, call connection.close() in them, or raise "
                 "[worker] database_connections."
             )
-        if now - waiter.since >= self.timeout:
+        if now - max(waiter.since, self._changed_hands_at) >= self._permit_timeout:
             other_waiting = max(0, self._count_waiting() - 1)
             return (
-                f"expected a database connection within {self.timeout:g} s, but {len(self._admitted)} other "
-                f"task(s) held theirs and {other_waiting} more are waiting. Tasks hold connections "
-                "during transactions and after raw SQL: shorten those tasks, or raise [worker] database_connections "
-                "if the server has room."
+                f"expected a database connection within {self._permit_timeout:g} s, but {len(self._admitted)} other "
+                f"task(s) held theirs and {other_waiting} more are waiting. {self._advice}."
             )
         return None
 
@@ -652,11 +729,11 @@ class DatabasePool:
         is_over_limit = self.open_sessions(server) > self.limit  # as after a stall, or when the limit has fallen
         return CHECK_INTERVAL if is_over_limit else MAX_IDLE  # Surplus sessions are closed sooner.
 
-    def _warn(self, text: str, *args: object) -> None:
-        """Log a warning, unless the same one was logged within WARNING_INTERVAL."""
+    def _warn(self, text: str, *args: object, interval: float = WARNING_INTERVAL) -> None:
+        """Log a warning, unless the same one was logged within ``interval``."""
         now = time.monotonic()
         if now >= self._next_warning_at.get(text, 0.0):
-            self._next_warning_at[text] = now + WARNING_INTERVAL
+            self._next_warning_at[text] = now + interval
             warn_from_thread(text, *args)
 
     def _forget_parent(self) -> None:

@@ -1,7 +1,7 @@
-"""What the worker asks PostgreSQL about itself: whether a pooler is in front of it, and how many connections are free.
+"""What the worker asks a server about itself: whether a pooler is in front of it, and how many connections are free.
 
 Rule: the pool's limit is raised only if the server reports that a quarter of its connections stay free. If that is not
-known, as behind a pooler or with another database, the limit stays.
+known, as behind a pooler or with a database other than PostgreSQL and MySQL, the limit stays.
 """
 
 from __future__ import annotations
@@ -46,6 +46,9 @@ LIMITS = """
 USABLE_CONNECTIONS = f"SELECT min(allowed * 3 / 4) FROM {LIMITS}"
 SPARE_CONNECTIONS = f"SELECT min(allowed * 3 / 4 - used) FROM {LIMITS}"
 LOCK_WAITS = "SELECT count(*) FROM pg_stat_activity WHERE usename = session_user AND wait_event_type = 'Lock'"
+# MySQL and MariaDB have a limit for the server, and one for the account, where 0 means none.
+MYSQL_SERVER_USE = "SHOW GLOBAL STATUS LIKE 'Threads_connected'"
+MYSQL_ACCOUNT_USE = "SELECT count(*) FROM information_schema.processlist WHERE user = substring_index(user(), '@', 1)"
 
 
 def is_behind_pooler(connection: Any) -> bool:
@@ -80,6 +83,16 @@ def spare_connections(connection: Any) -> int:
     return int(_value_of(connection, SPARE_CONNECTIONS))
 
 
+def spare_mysql_connections(connection: Any) -> int:
+    """Like ``spare_connections``, for MySQL and MariaDB."""
+    server_limit = int(_value_of(connection, "SELECT @@max_connections"))
+    spare = server_limit * 3 // 4 - int(_value_of(connection, MYSQL_SERVER_USE))
+    account_limit = int(_value_of(connection, "SELECT @@max_user_connections"))
+    if account_limit > 0:
+        spare = min(spare, account_limit * 3 // 4 - int(_value_of(connection, MYSQL_ACCOUNT_USE)))
+    return spare
+
+
 def has_lock_waits(connection: Any) -> bool:
     """Return whether a session of the same role waits for a lock."""
     return bool(_value_of(connection, LOCK_WAITS))
@@ -88,7 +101,7 @@ def has_lock_waits(connection: Any) -> bool:
 def _value_of(connection: Any, query: str) -> Any:
     with connection.cursor() as cursor:
         cursor.execute(query)
-        return cursor.fetchone()[0]
+        return cursor.fetchone()[-1]  # SHOW puts the variable's name before its value.
 
 
 def holders_crowding_pool(pool: DatabasePool) -> list[Any]:
@@ -208,8 +221,10 @@ class DjangoHeadroom(Headroom):
                 connection_by_server[server] = connection
         # ``is_pooler`` gets an entry when a PostgreSQL server answers its first query.
         has_any_answered = any(server in pool.sessions.is_pooler for server in connection_by_server)
-        if not has_any_answered and not pool.raised_limit:  # A raised limit is always checked, as it may have to fall.
-            return []  # The first sessions are still being opened, or this is not PostgreSQL.
+        has_mysql = any(connection.vendor == "mysql" for connection in connection_by_server.values())
+        # A raised limit is always checked, as it may have to fall.
+        if not (has_any_answered or has_mysql or pool.raised_limit):
+            return []  # The first sessions are still being opened, or we cannot ask this kind of database.
         answers = []
         for server, connection in connection_by_server.items():
             opened = pool.open_sessions(server)
@@ -218,7 +233,9 @@ class DjangoHeadroom(Headroom):
 
     def _allowed_sessions(self, server: Hashable, connection: Any, opened: int) -> int:
         """Return how many sessions this process may have on ``server``, where it has ``opened``, or 0 if unknown."""
-        may_be_pooler = self._pool.sessions.is_pooler.get(server, True)
+        is_mysql = connection.vendor == "mysql"
+        count_spare = spare_mysql_connections if is_mysql else spare_connections
+        may_be_pooler = not is_mysql and self._pool.sessions.is_pooler.get(server, True)
         if may_be_pooler:  # The server's numbers say nothing about the limits of a pooler.
             return 0
         try:
@@ -227,7 +244,7 @@ class DjangoHeadroom(Headroom):
                 # The server counts an own pool's idle sessions as used. Our tasks can have them, but they are not in
                 # ``opened``.
                 already_ours = opened + idle_in_own_pool(connection)
-                spare_beyond_free_quarter = spare_connections(separate)
+                spare_beyond_free_quarter = count_spare(separate)
                 return already_ours + spare_beyond_free_quarter
         except Exception as exc:  # a third-party backend may raise anything
             if not self._has_warned:

@@ -1,6 +1,6 @@
 """Makes Django's database connections wait for a permit of the worker's pool before they connect.
 
-With ``share_database_connections = no``, nothing else changes. Otherwise ``pooled_connection`` also shares sessions.
+By default, nothing else changes. With ``share_database_connections``, ``pooled_connection`` also shares sessions.
 A child process has no pool, and only waits if the server is full while the worker's pool has connections.
 """
 
@@ -29,6 +29,7 @@ from greenworker.integrations.django.database_pool import (
 from greenworker.integrations.django.database_servers import DjangoHeadroom, is_behind_pooler, usable_connections
 from greenworker.integrations.django.permits import Permit
 from greenworker.integrations.drivers.full_server import is_server_full
+from greenworker.integrations.psycopg import ACTIVE, cancel_query
 
 # The mixins get their real base class at run time. Any lets the type checker accept the attributes that Django adds.
 if TYPE_CHECKING:
@@ -94,7 +95,7 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
     # ``share_connections`` sets these three on the class.
     shared_pool: DatabasePool
     headroom: DjangoHeadroom
-    celery_processes: int  # how many processes Celery would run tasks in
+    own_pools: int  # how many of the project's own pools there would be in Celery, which has one in each process
 
     _database: Database | None = None  # set by ``connect``
 
@@ -103,16 +104,16 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
         super().__init__(*args, **kwargs)
 
     def connect(self) -> None:
-        """Wait for a permit, and get a session. Try again while the server is full, until the pool's timeout."""
+        """Wait for a permit, and get a session. Try again while the server is full, unless that lasts too long."""
         pool = self.shared_pool
         server = (self.vendor, self.settings_dict["HOST"], str(self.settings_dict["PORT"]))
         database = pool.database(self.alias)
         self._database = database
         began = time.monotonic()
-        deadline = began + pool.timeout
         while True:
             with TimedConnectionWait():  # This only measures the wait, for the task's statistics.
                 pool.acquire(self._permit)
+            deadline = max(began, database.served_at) + pool.timeout  # While others get sessions, our turn will come.
             # This database may have a lower limit than the pool as a whole. After the deadline, we connect anyway.
             if pool.must_wait_for_database(self._permit, database, began) and time.monotonic() < deadline:
                 pool.wait_for_database(self._permit, database)
@@ -169,7 +170,7 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
             # The project has sized its pool for one process. Let it grow to one session for each permit, but not
             # beyond what the pools of all of Celery's processes would hold together.
             size_per_process = own_pool_size(self.settings_dict) or 0
-            size_in_celery = size_per_process * self.celery_processes
+            size_in_celery = size_per_process * self.own_pools + self.shared_pool.extra_subtasks()
             grow_own_pool(self, min(self.shared_pool.acquired_permits(), size_in_celery))
         return super().get_new_connection(conn_params)
 
@@ -207,6 +208,24 @@ class UnsharedConnection(LimitedConnection):
     keeps_session_because = SHARING_IS_OFF
     # Django's ``connect`` is running. It calls the methods below, which must not close the session that it sets up.
     _is_connecting = False
+
+    @functools.cached_property
+    def wrap_database_errors(self) -> Any:
+        """The context manager in which Django calls the driver. Ours also cancels a query that is interrupted."""
+        return _cancelling_error_wrapper()(self)
+
+    def cancel_interrupted_query(self) -> None:
+        """Stop a query that psycopg 3 has left running, where it would commit later and keep the task from querying.
+
+        In a transaction, the rollback stops it. Cancelling there would make a later commit discard the work silently.
+        """
+        pgconn = getattr(self.connection, "pgconn", None)  # With other drivers, the query has already ended.
+        if pgconn is None or pgconn.transaction_status != ACTIVE or not self.autocommit:
+            return
+        try:
+            cancel_query(self.connection)
+        except self.Database.Error as exc:
+            logger.warning("Cannot cancel an interrupted query on database %r: %s", self.alias, exc)
 
     def _get_session(self, server: Hashable) -> None:
         self._is_connecting = True
@@ -270,3 +289,18 @@ class UnsharedConnection(LimitedConnection):
         # The permit says who has asked for it, and the stack says whether that handler is still the one using it.
         if self._permit.is_for_log_handler and is_idle and in_logging_handler():
             self.close()
+
+
+@functools.cache
+def _cancelling_error_wrapper() -> type:
+    """Return the class for ``UnsharedConnection.wrap_database_errors``, which needs Django to be imported."""
+    base: Any = sys.modules["django.db"].utils.DatabaseErrorWrapper
+
+    class CancellingErrorWrapper(base):  # type: ignore[misc]
+        def __exit__(self, kind: type[BaseException] | None, *details: object) -> Any:
+            is_interrupted = kind is not None and not issubclass(kind, self.wrapper.Database.Error)
+            if is_interrupted:
+                self.wrapper.cancel_interrupted_query()
+            return super().__exit__(kind, *details)
+
+    return CancellingErrorWrapper

@@ -37,7 +37,7 @@ from weakref import WeakSet
 
 from greenworker.integrations.django.database_limits import has_gevent_pool
 from greenworker.integrations.django.database_pool import in_logging_handler, warn_from_thread
-from greenworker.integrations.django.limited_connections import LimitedConnection
+from greenworker.integrations.django.limited_connections import SHARING_IS_OFF, LimitedConnection
 from greenworker.integrations.django.session_values import Trail, ValueReaders
 from greenworker.integrations.django.sessions import Session
 from greenworker.integrations.django.touches import (
@@ -294,8 +294,8 @@ class PooledConnection(LimitedConnection):
             type(self).receivers_can_run_twice = False
             warn_from_thread(
                 "The SQL that sets up a connection to database %r failed in a connection that another task had used: "
-                "%s. Each task now opens a new one, despite CELERY_DB_REUSE_MAX. To avoid that cost, make the SQL of "
-                "the connection_created receivers safe to repeat",
+                "%s. Each task now opens a new one, despite CELERY_DB_REUSE_MAX or CONN_MAX_AGE. To avoid that cost, "
+                "make the SQL of the connection_created receivers safe to repeat",
                 self.alias,
                 exc,
             )
@@ -591,7 +591,10 @@ class PooledConnection(LimitedConnection):
             return
         if lease.touched_by and lease.is_touched_only_by_sql:
             lease.session.tasks_with_raw_sql += 1
-            lease.next_task_may_inherit = lease.session.tasks_with_raw_sql < self.reuse_max
+            lease.next_task_may_inherit = self._may_outlast_task(lease.session)
+
+    def _may_outlast_task(self, session: Session) -> bool:
+        return session.tasks_with_raw_sql < self.reuse_max
 
     def close(self) -> None:
         """Stop looking connected, so that the next query sets its session up afresh. Django then calls ``_close``."""
@@ -676,6 +679,29 @@ class PooledConnection(LimitedConnection):
         elif getattr(self, "pool", None):
             driver_connection.close()
             super()._close()  # Django puts it back into psycopg's pool.
+
+
+class InheritedConnection(PooledConnection):
+    """Keeps one session for a whole run, and leaves it to a later run as far as CELERY_DB_REUSE_MAX allows.
+
+    The project's own worker would keep the whole connection in its thread, but a green thread's ends with its task.
+    """
+
+    def _run_django_connect(self, lease: Lease) -> None:
+        self._lease = lease
+        self._touch(SHARING_IS_OFF, by_sql=True)
+        super()._run_django_connect(lease)
+
+    def _check_session_value(self, text: str) -> None:
+        """Allow the query, because no other task has had the session since this one's first query."""
+
+
+class PersistentConnection(InheritedConnection):
+    """Leaves its session to a later run as far as CONN_MAX_AGE allows. That is Django's rule, which Celery ignores."""
+
+    def _may_outlast_task(self, session: Session) -> bool:
+        max_age = self.settings_dict["CONN_MAX_AGE"]
+        return max_age is None or time.monotonic() - session.opened_at < max_age
 
 
 def _project_line(frame: FrameType) -> str:

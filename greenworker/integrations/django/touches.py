@@ -100,6 +100,8 @@ class TouchLog:
 
     def note_lease_ended(self, alias: str, toucher: str | None) -> None:
         """Record a session that has left a task. ``toucher`` is None if it can be shared."""
+        if toucher == SHARING_IS_OFF:  # That is no surprise, and the pool warns if tasks wait.
+            return
         previous_toucher, streak = self._streaks.get(alias, (None, 0))
         if toucher == previous_toucher:
             streak += 1
@@ -132,7 +134,7 @@ class TouchLog:
             counts = Counter((connection.alias, connection.keeps_session_because) for connection in kept)
             for (alias, commonest_toucher), _ in counts.most_common(1):  # This has one entry, or none.
                 touchers[alias] = commonest_toucher
-        # If the operator has turned sharing off, there is nothing to report.
+        # Without sharing, there is nothing to report.
         return {alias: toucher for alias, toucher in touchers.items() if toucher != SHARING_IS_OFF}
 
 

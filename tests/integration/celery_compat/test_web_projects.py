@@ -18,7 +18,7 @@ from celery.result import ResultSet
 
 from tests.conftest import skip_or_fail
 from tests.support.celery_compat.celery_client import celery_client
-from tests.support.integrations.django_project import SHARED, django_environ, server
+from tests.support.integrations.django_project import SHARED, SHARING_FLAGS, django_environ, server
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene
 from tests.support.servers.postgres import Postgres
@@ -74,7 +74,7 @@ def test_django_tasks_share_connections(
     client = celery_client(redis_url, redis_url)
     imported = imported_ini(tmp_path, "mysite", django_environ(server, redis_url, **database))
     environ = django_environ(server, "redis://nowhere", **database)
-    with make_worker(tmp_path, None, min(count, 1_000), environ, ["-C", str(imported)]) as worker:
+    with make_worker(tmp_path, None, min(count, 1_000), environ, ["-C", str(imported), *SHARING_FLAGS]) as worker:
         assert send(client, "shop.tasks.forget_transaction", 2 * SHARED).join(timeout=40.0) == [1] * 2 * SHARED
         seconds = 2 if "driver" in database else 60  # as in prefork, psycopg2 finishes its query first
         assert client.send_task("shop.tasks.count_slowly", (seconds,), soft_time_limit=0.5).get(timeout=20.0) == 0

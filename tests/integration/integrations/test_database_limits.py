@@ -12,7 +12,7 @@ from tests.conftest import skip_or_fail
 from tests.support import speed
 from tests.support.celery_compat.celery_versions import install
 from tests.support.integrations.database_tasks import TENANTS, make_worker, orders, outcomes
-from tests.support.integrations.django_project import SHARED, server
+from tests.support.integrations.django_project import SHARED, SHARING, server
 from tests.support.integrations.held_connections import connections_of, finish, queried, start_waiting
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
@@ -120,7 +120,7 @@ def test_a_small_gevent_pool_serves_its_waiters_also_after_time_limits(open_scen
 @pytest.mark.full
 def test_a_quarter_of_the_connections_stay_free(open_scene: OpenScene, server: Postgres) -> None:
     """Of the role's 40, the worker takes 30, less the one on which it asks. ``doctor`` names the line."""
-    scene = open_scene("redis", results="redis")
+    scene = open_scene("redis", results="redis", worker=SHARING)
     server.execute("CREATE ROLE forty LOGIN CONNECTION LIMIT 40 IN ROLE shop")
     ids = start_waiting(scene, 64)
     with make_worker(scene, server, "-c", "64", DATABASE_SETTINGS='{"USER": "forty"}') as worker:
@@ -154,7 +154,7 @@ def test_each_database_has_its_own_limit(
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("slots", "settings"), [("65", {}), ("40", {"database_connections": SHARED})], ids=["large", "set"]
+    ("slots", "settings"), [("65", SHARING), ("40", {"database_connections": SHARED})], ids=["large-shared", "set"]
 )
 def test_otherwise_the_limit_stays(open_scene: OpenScene, server: Postgres, slots: str, settings: dict) -> None:
     scene = open_scene("redis", results="redis", worker=settings)

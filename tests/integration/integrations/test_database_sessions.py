@@ -13,7 +13,7 @@ import pytest
 from greenworker.base.resources import cpu_count
 from tests.support.celery_compat.celery_versions import install
 from tests.support.integrations.database_tasks import TENANTS, make_worker, orders, outcomes
-from tests.support.integrations.django_project import server
+from tests.support.integrations.django_project import SHARING, SHARING_FLAGS, server
 from tests.support.integrations.held_connections import connections_of, finish, queried, start_waiting
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
@@ -32,6 +32,7 @@ class Project(NamedTuple):
     scene: Scene
     driver: str
     is_green: bool
+    is_shared: bool
 
 
 @pytest.fixture(
@@ -39,6 +40,8 @@ class Project(NamedTuple):
     params=[
         pytest.param(("psycopg", GREEN), id="psycopg"),
         pytest.param(("psycopg2", GREEN), id="psycopg2"),
+        pytest.param(("psycopg", SHARING_FLAGS), id="psycopg-shared"),
+        pytest.param(("psycopg2", SHARING_FLAGS), id="psycopg2-shared", marks=pytest.mark.full),
         pytest.param(("psycopg2", CHILD), id="psycopg2-child"),
         pytest.param(("psycopg", CHILD), id="psycopg-child", marks=pytest.mark.full),
         pytest.param(("psycopg2", EVENTLET), id="psycopg2-eventlet", marks=pytest.mark.full),
@@ -48,7 +51,7 @@ def project(request: pytest.FixtureRequest, open_module_scene: OpenScene, server
     driver, arguments = request.param
     scene = open_module_scene("redis", results="redis")
     with make_worker(scene, server, *arguments, "-c", "4" if arguments == CHILD else "100", driver=driver):
-        yield Project(scene, driver, arguments != CHILD)
+        yield Project(scene, driver, arguments != CHILD, arguments == SHARING_FLAGS)
 
 
 @pytest.fixture(autouse=True)
@@ -93,7 +96,7 @@ def test_tasks_use_process_wide_connection_one_at_a_time(project: Project) -> No
 @pytest.mark.parametrize("more", [{"RECEIVER": "yes"}, {}], ids=str)
 def test_django_tenants_rows_stay_in_their_schema(open_scene: OpenScene, server: Postgres, more: dict) -> None:
     """The tasks are the worker's first queries. The log and ``doctor`` name what prevents sharing."""
-    scene, schemas = open_scene("redis", results="redis"), ("even", "odd")
+    scene, schemas = open_scene("redis", results="redis", worker=SHARING), ("even", "odd")
     (scene.folder / "tenant_settings.py").write_text(TENANTS)
     for schema in schemas:
         server.execute(
@@ -119,33 +122,26 @@ def test_a_task_reads_its_own_id_in_a_transaction(project: Project) -> None:
 @pytest.mark.parametrize("task", ["order_and_read_id", "read_id_in_orm_query"])
 def test_a_task_never_reads_the_id_of_another(project: Project, task: str) -> None:
     for outcome in outcomes(project.scene, task, count=30):
-        assert outcome is True or (project.is_green and "share_database_connections = no" in str(outcome))
+        assert outcome is True or (project.is_shared and "share_database_connections = no" in str(outcome))
     assert outcomes(project.scene, task, count=30) == [True] * 30
 
 
 def test_the_drivers_connection_has_no_id_of_another_task(project: Project) -> None:
     for outcome in outcomes(project.scene, "read_id_from_driver", count=30):
-        assert outcome is True or (project.is_green and "lastval is not yet defined" in str(outcome))
+        assert outcome is True or (project.is_shared and "lastval is not yet defined" in str(outcome))
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("settings", [{}, SHARING], ids=["default", "shared"])
 def test_a_full_pool_lets_no_task_between_the_queries_of_a_blocking_driver(
-    open_scene: OpenScene, server: Postgres
+    open_scene: OpenScene, server: Postgres, settings: dict
 ) -> None:
-    scene = open_scene("redis", results="redis")
+    scene = open_scene("redis", results="redis", worker=settings)
     server.execute("INSERT INTO shop_order (number) VALUES (0)")
     ids = scene.send_each("wait_in_transaction_or_add_one", [(True,), (False,)] * 100)
     with make_worker(scene, server, "-P", "gevent", "-c", "80", driver="psycopg2", ini={}):
         assert [scene.outcome(each) for each in ids] == [None] * 200
     assert orders(server) == [500]
-
-
-@pytest.mark.full
-def test_without_sharing_a_task_has_one_session(open_scene: OpenScene, server: Postgres) -> None:
-    scene = open_scene("redis", results="redis", worker={"share_database_connections": "no"})
-    with make_worker(scene, server, "-c", "40") as worker:
-        assert outcomes(scene, "order_and_read_id", count=40) == [True] * 40
-    assert "are not shared" not in worker.output
 
 
 @pytest.mark.full
@@ -250,8 +246,11 @@ def test_a_deadlock_at_a_full_server_costs_one_task(open_scene: OpenScene, serve
 
 
 @pytest.mark.full
-def test_db_reuse_max_reuses_session_unless_closed_or_in_transaction(open_scene: OpenScene, server: Postgres) -> None:
-    scene = open_scene("redis", results="redis")
+@pytest.mark.parametrize("settings", [{}, SHARING], ids=["default", "shared"])
+def test_db_reuse_max_reuses_session_unless_closed_or_in_transaction(
+    open_scene: OpenScene, server: Postgres, settings: dict
+) -> None:
+    scene = open_scene("redis", results="redis", worker=settings)
     endings = ["return", "return", "return", "return", "close", "begin", "return"]
     with make_worker(scene, server, DB_REUSE_MAX="3"):
         assert [scene.run("tests.count_in_session", then) for then in endings] == [1, 2, 3, 1, 2, 1, 1]

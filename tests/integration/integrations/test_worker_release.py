@@ -12,6 +12,7 @@ from greenworker import App
 from greenworker.errors import EXIT_PUT_BACK
 from greenworker.settings import load_settings
 from tests.conftest import skip_or_fail
+from tests.support.integrations.django_project import SHARING
 from tests.support.journal import Journal
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
@@ -90,7 +91,7 @@ def test_a_thousand_greenlets_share_ten_connections(kind: str, orders: Postgres,
 @pytest.mark.parametrize("kind", ["django", "async_django"])
 def test_django_needs_no_pool_of_its_own(kind: str, orders: Postgres, tmp_path: Path) -> None:
     count = 10 * CONNECTIONS
-    ini = {"worker": {"concurrency": count, "database_connections": CONNECTIONS // 2}}
+    ini = {"worker": {"concurrency": count, "database_connections": CONNECTIONS // 2, **SHARING}}
     environ = {"DATABASE_PORT": str(orders.port), "POOL_TIMEOUT": "1", "TOGETHER": str(count), "NO_DJANGO_POOL": "1"}
     sessions = "SELECT sessions FROM pg_stat_database WHERE datname = 'shop'"
     [(before,)] = orders.execute(sessions)

@@ -2,6 +2,7 @@
 
 import contextlib
 import sys
+import threading
 import time
 from types import SimpleNamespace
 
@@ -15,6 +16,7 @@ from greenworker.base.named_pool import AS_IN_CELERY
 from greenworker.green.backends import get_backend
 from greenworker.integrations.django.connections import share_connections
 from greenworker.pool.slots import JobRun
+from greenworker.settings.baseline import Baseline
 from tests.programs.libraries.common import concurrently
 from tests.support.patched import POOL
 
@@ -105,6 +107,25 @@ class Note(models.Model):
 shared.cursor().execute("CREATE TABLE shop_note (id int AUTO_INCREMENT PRIMARY KEY, text varchar(10))")
 share_connections(get_backend(POOL), 4)
 assert False not in concurrently(reads_own_values, 40)
+
+
+def hold_connection(_):
+    Counter.objects.count()
+    holders.append(threading.get_ident())
+    peaks.append(len(holders))
+    time.sleep(1.5)
+    holders.pop()
+    connection.close()
+
+
+# Without sharing, the pool grows until a quarter of the server's connections are left.
+holders, peaks = [], []
+shared.cursor().execute("SET GLOBAL max_connections = 60")
+baseline = Baseline(concurrency=100, is_prefork_sized=False, pool=None, tasks_at_once=2, messages=8)
+share_connections(get_backend(POOL), 20, share=False, slots=100, baseline=baseline)
+concurrently(hold_connection, 100)
+shared.cursor().execute("SET GLOBAL max_connections = DEFAULT")
+assert 30 < max(peaks) <= 45, max(peaks)
 
 AS_IN_CELERY.set()
 order = []

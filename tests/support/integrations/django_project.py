@@ -19,6 +19,8 @@ from tests.support.worker import REPOSITORY
 DJANGO = REPOSITORY / "tests/support/projects/with_django"
 CONNECTIONS = 100 - RESERVED  # PostgreSQL's default
 SHARED = WorkerSettings().database_connections
+SHARING = {"share_database_connections": "yes"}  # for [worker]
+SHARING_FLAGS = ("--worker-share-database-connections", "yes")
 
 
 @pytest.fixture(scope="module")

@@ -558,3 +558,12 @@ class Worker:
 
     def has_overflow(self) -> bool:
         return False
+
+    def admits_subtask(self, message: object) -> bool:
+        return False
+
+    def seconds_without_progress(self) -> float:
+        return 0.0
+
+    def note_shortage(self) -> None:
+        pass

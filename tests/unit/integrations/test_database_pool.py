@@ -2,6 +2,7 @@
 
 import math
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -31,6 +32,18 @@ def test_no_task_times_out_that_would_have_a_connection_in_celerys_pool() -> Non
 
     with ThreadPoolExecutor(6) as threads:
         list(threads.map(hold, range(6)))
+
+
+def test_no_task_times_out_in_a_queue_that_moves() -> None:
+    pool = DatabasePool(get_backend("threads"), lambda usable: 1, 0, 1.5, children=int, has_sessions=SharedFlag())
+
+    def hold(_: int) -> None:
+        pool.acquire(pool.current_thread_permit)
+        time.sleep(0.05)  # the task's work, which adds up to twice the timeout
+        pool.release(pool.current_thread_permit)
+
+    with ThreadPoolExecutor(60) as threads:
+        list(threads.map(hold, range(60)))
 
 
 @pytest.mark.parametrize(
