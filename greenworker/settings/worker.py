@@ -127,6 +127,7 @@ class WorkerSettings:
         "Number of tasks that may run at once (the slots in the pool). Choose what your services can take. A Celery "
         "project also takes the flag -c auto as Celery does, for one per core. See docs/explanation/concurrency.md.",
         flags=("-c", "--concurrency"),
+        default_note="1000, but 1 for Django's tasks",
     )
     memory_budget: int | None = optional(
         Size(units.MIB, 1_024 * units.GIB),
@@ -332,20 +333,19 @@ class WorkerSettings:
     database_connections: int = setting(
         20,  # four such workers leave a fifth of PostgreSQL's default 100 connections for web processes
         Integer(1, 10_000),
-        "How many tasks may use connections to Django's databases at once. A task borrows a connection for a query or "
-        "a transaction, and waits if none is free. If this is not set, it grows on demand to the tasks that Celery "
-        "would run at once with the same flags, as long as the database server has room, and it shrinks to fit a small "
-        "PostgreSQL server. See docs/how-to/connections.md.",
+        "How many tasks may use connections to Django's databases at once. Further tasks wait for a free one. If this "
+        "is not set, it grows on demand to the concurrency, as long as the database server has room, and it shrinks "
+        "to fit a small PostgreSQL server. With share_database_connections, it grows only to the tasks that Celery "
+        "would run at once with the same flags. See docs/how-to/connections.md.",
     )
     share_database_connections: bool | str = setting(
-        True,
+        False,
         BooleanOrAlways(),
-        "Whether tasks share Django's database connections. With yes, a task returns its connection after each query "
-        "or transaction, but keeps it once it has run raw SQL that may have left state in the session. With no, each "
-        "task opens its own connections and keeps them until it ends, as in Celery. Use that if ORM queries leave "
-        "state in the session, as in create() followed by SELECT lastval(). With always, connections are shared even "
-        "after raw SQL. Use that only if no task leaves state in its session, as behind PgBouncer in transaction "
-        "mode.",
+        "Whether tasks share Django's database connections. With no, each run keeps one connection from its first "
+        "query until it ends, as in Celery. With yes, it returns the connection after each query or transaction, "
+        "unless it has run raw SQL. Use that only if ORM queries leave no state in the session, as a trigger or a "
+        "stored function does that sets the tenant. With always, connections are shared even after raw SQL. Use that "
+        "only if no task leaves state in its session, as behind PgBouncer in transaction mode.",
     )
     steps: tuple[str, ...] = setting(
         (),

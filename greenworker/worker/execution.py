@@ -314,7 +314,9 @@ class Execution:
         if not worker.capabilities.green:
             return None
         is_as_in_celery = worker.baseline.is_prefork_sized or worker.baseline.is_threaded
-        return DatabaseGate(self._statistics, worker.clock, self._wake_scheduler, takes_turns=not is_as_in_celery)
+        # Without sharing, a run counts as in the database until it ends, which says nothing about the load there.
+        takes_turns = bool(worker.settings.worker.share_database_connections) and not is_as_in_celery
+        return DatabaseGate(self._statistics, worker.clock, self._wake_scheduler, takes_turns=takes_turns)
 
     def _make_statistics(self) -> Statistics:
         statistics = make_statistics(self._worker, self.limits.scheduler_lock)

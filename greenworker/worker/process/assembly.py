@@ -101,6 +101,7 @@ def _share_django_connections(controller: WorkController) -> None:
         size,
         controller.isolation.child_connections,
         share=settings.worker.share_database_connections,
+        slots=settings.worker.slots.maximum,
         reuse_max=controller.engine.connection_reuse(controller.app),
         baseline=controller.baseline,
         is_explicit=not settings.origin("worker", "database_connections").is_default,
