@@ -8,7 +8,8 @@ Rules:
 * Releases run in the task's slot, after all user code (body, hooks, signals, errbacks), whatever the outcome. They do
   not wait for the outcome to reach the result store and the broker.
 * An exception in a release is logged and otherwise ignored. If the pool can interrupt jobs, a release that hangs is
-  interrupted after RELEASE_TIMEOUT, and its slot is not reused.
+  interrupted after RELEASE_TIMEOUT, and its slot is not reused. Django's has no limit, as in Celery, because a cache
+  backend may still have to write what it has buffered.
 * Resources that belong to an asyncio task are released inside it, after the coroutine of the task or hook has finished.
   There the release can be awaited, and ``asyncio.current_task`` is still the same.
 """
@@ -67,7 +68,7 @@ class DjangoRelease(AsyncRelease):
     """Closes the current thread's database connections and caches, as Celery does after each task.
 
     ``django.db.close_old_connections`` is not enough: it keeps connections for CONN_MAX_AGE seconds, one per slot. In a
-    worker, closing a connection returns it to the pool (``connections``).
+    worker, the pool decides whether the session of a closed connection is reused (``connections``).
     """
 
     def __init__(self, *, keep_connections: bool = False) -> None:
@@ -105,6 +106,7 @@ class Releases(Middleware):
         self._named = named
         self._around = [(name, release.around) for name, release in named if isinstance(release, AsyncRelease)]
         self._calls = TimedCalls(timer, RELEASE_TIMEOUT, limits=limits)
+        self._untimed_calls = TimedCalls(timer, None, limits=limits)
         self._django_use = named[0][1].use if len(named) == 1 and isinstance(named[0][1], DjangoRelease) else None
         self._checkouts: Any = None
         if "sqlalchemy.orm" in sys.modules:  # if only a task imports it, the garbage collector finds its sessions
@@ -155,8 +157,9 @@ class Releases(Middleware):
     def _release(self, request: Request, run: Run, named: Sequence[tuple[str, Release]]) -> None:
         discard_pending_throws()  # a time limit may have fired just as the body finished
         for name, release in named:
+            calls = self._untimed_calls if name == DJANGO else self._calls
             try:
-                self._calls.call(release, run)
+                calls.call(release, run)
             except OvertimeError as exc:
                 logger.error("Task %s: [worker] release %s was interrupted: %s", request, name, exc)
             except BaseException:  # not even SystemExit or a shutdown may change the task's outcome
