@@ -9,6 +9,7 @@ import os
 import sys
 import threading
 from dataclasses import replace
+from types import MappingProxyType
 from typing import Any, cast
 
 from django.conf import settings as django_settings
@@ -24,6 +25,7 @@ from greenworker.django.embedded import create_embedded_files
 from greenworker.django.options import OPTIONS_ATTRIBUTE
 from greenworker.django.task import DjangoTask, body_of
 from greenworker.errors import SettingsError
+from greenworker.settings.baseline import DJANGO_DEFAULT, has_django_concurrency, has_fixed_concurrency
 from greenworker.settings.credentials import NoCredentialsError
 from greenworker.settings.model import Settings
 from greenworker.settings.urls import broker_of, is_embedded, is_postgresql
@@ -31,6 +33,11 @@ from greenworker.settings.urls import broker_of, is_embedded, is_postgresql
 logger = logging.getLogger(__name__)
 
 URGENT = 50  # the lowest of Django's priorities that gets a server's highest
+ONE_AT_A_TIME = (
+    "Tasks run one at a time in each worker process, as with django-tasks-db, because the concurrency is not set. If "
+    "their runs may overlap, pass -c 100 or set [worker] concurrency. With -c 1, this message goes away. See "
+    "docs/getting-started/django.md"
+)
 
 
 class DjangoApp(App):
@@ -53,6 +60,8 @@ class DjangoApp(App):
     def begin_worker(self, settings: Settings) -> Settings:
         settings = super().begin_worker(settings)
         self._broker_with_files = settings.broker.url  # the worker creates them
+        if has_django_concurrency(settings):
+            logger.warning(ONE_AT_A_TIME)
         if (settings.worker.processes or 1) > 1:
             self._share_turns(settings)
         return settings
@@ -98,7 +107,7 @@ class DjangoApp(App):
         """Consume the project's queues, and keep results in a broker that can, unless the settings say otherwise."""
         if self._database is not None:
             self._broker = broker_url_of(self._database)
-        settings = super()._completed(settings)
+        settings = _with_default_concurrency(super()._completed(settings))
         if settings.origin("worker", "queues").is_default:
             queues = self._queues.union(task.queue for task in self.tasks.values() if task.queue)
             settings = replace(settings, worker=replace(settings.worker, queues=tuple(sorted(queues))))
@@ -175,3 +184,12 @@ class DjangoApp(App):
                 queue.name,
             )
         return level
+
+
+def _with_default_concurrency(settings: Settings) -> Settings:
+    """Give each process one slot, unless the operator has chosen more. The tasks were written for such a worker."""
+    if has_fixed_concurrency(settings):
+        return settings
+    worker = replace(settings.worker, concurrency=settings.worker.processes or 1)
+    origins = {**settings.origins, ("worker", "concurrency"): DJANGO_DEFAULT}
+    return replace(settings, worker=worker, origins=MappingProxyType(origins))

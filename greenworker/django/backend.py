@@ -22,6 +22,7 @@ from greenworker.broker.transactions import Caller, joining
 from greenworker.django import api, records
 from greenworker.django.app import DjangoApp
 from greenworker.django.task import DjangoTask, keeps_results
+from greenworker.django.waiting import note_unfinished
 from greenworker.errors import GreenworkerError, ResultsAwayError
 from greenworker.protocol.results import ResultMeta
 
@@ -176,6 +177,8 @@ class Backend(api.BaseTaskBackend):  # type: ignore[misc]
         result = records.result_of(task.definition, str(result_id), record.result)
         if outcome is not None and is_final(outcome):
             records.finish(result, outcome, record.result)
+        if not result.is_finished:
+            note_unfinished(result, self.app.settings)
         return result
 
     def _read(self, task_id: str) -> ResultMeta | None:

@@ -21,6 +21,7 @@ systemctl stop greenworker@celery
 project django django
 as alice $venv/bin/python manage.py shell -c 'from shop.tasks import add; add.enqueue(1, 1)' >/dev/null 2>&1
 echo "django: $(install django) $(said 'default queue, default') $(cp /last /notes && view alice)"
+echo "its concurrency: $(grep '^concurrency' /etc/greenworker/django.ini)"
 runuser -u alice -- $(sed -n 's/.*for a while, as alice: //p' /notes) >/drained 2>&1 &
 until_ grep -qs 'add.*succeeded' /drained && echo "a task from before: has run"
 kill $! && wait
@@ -29,6 +30,7 @@ echo "another user: $(view www-data | grep -c -e '--broker-file-group') $(shown 
 echo "with their group: $(install django --broker-file-group www-data) $(view www-data)"
 echo "a command without -C: $(shown as alice $venv/bin/python manage.py greenworker status -t 3) $(said django@)"
 echo "other brokers: $(find /home /var/www -name broker.db 2>/dev/null | wc -l)"
+echo "more at once: $(install django -c 100) $(install django) $(grep '^concurrency' /etc/greenworker/django.ini)"
 systemctl stop greenworker@django
 
 project own own

@@ -38,6 +38,11 @@ def test_one_command_serves_each_kind_of_project(told: dict[str, str]) -> None:
     assert told["other brokers"] == "0"
 
 
+def test_the_file_says_that_djangos_tasks_run_one_at_a_time(told: dict[str, str]) -> None:
+    assert told["its concurrency"] == "concurrency = 1"
+    assert told["more at once"] == "0 0 concurrency = 100"
+
+
 def test_the_installation_and_the_doctor_say_what_differs(told: dict[str, str]) -> None:
     assert told["another queue"] == told["another broker"] == "69 said"
     assert told["the doctor"] == "1 said"

@@ -176,6 +176,18 @@ class ServicePlan:
             if f"{section}.{key}" not in base_keys:
                 self.sections.setdefault(section, {}).setdefault(key, text)
 
+    def add_django_concurrency(self, base_keys: Collection[str]) -> None:
+        """Write down that Django's tasks run one at a time, so that the operator finds the key to raise."""
+        keys = ("concurrency", "autoscale")
+        if any(key in self.worker or f"worker.{key}" in base_keys for key in keys):
+            return
+        processes = self.worker.get("processes", "1")
+        self.worker["concurrency"] = processes if processes.isdecimal() else "1"  # Each process has a slot anyway.
+        self.notes.append(
+            "Django's tasks run one at a time in each worker process. If their runs may overlap, run this command "
+            "again with -c 100."
+        )
+
     def check_settings(self) -> None:
         """Raise SettingsError if a setting is invalid, and add a note if variables cannot be kept."""
         given = {(header, key): text for header, values in self.sections.items() for key, text in values.items()}

@@ -42,7 +42,7 @@ BOTTLENECKS = {
     "pool": (
         "the database pool",
         "shorten the transactions, or raise [worker] database_connections or the pool's size. "
-        "If the tasks run raw SQL, see [worker] share_database_connections",
+        "To let tasks return their connections between queries, see [worker] share_database_connections",
     ),
     "database": ("a row lock or a slow query", "shorten that transaction or query; more workers will not help"),
     "both": (

@@ -67,6 +67,8 @@ class Setup:
     processes: int | None = None
     cores: int = 1
     is_prefork: bool = False
+    has_django_concurrency: bool = False  # Django's tasks, which run one at a time by default
+    has_unshared_sessions: bool = False  # green runs keep a connection to Django's database server until they end
     has_been_full: bool = False  # all its slots have been taken at some time
     has_autoscale: bool = False
     children_follow_slots: bool = False  # a higher concurrency would also start more of them

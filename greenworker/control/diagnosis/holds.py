@@ -22,11 +22,13 @@ FLAGS = {"concurrency": "-c", "children": "--children"}
 IN_CHILDREN = "children"
 CHILD_COUNT = "child count"
 SLOTS = "slots"
+DJANGO_SLOT = "django slot"
 ONE_AT_A_TIME = "one at a time"
 REASONS = {
     IN_CHILDREN: "each has a child process to itself, as in Celery's prefork pool",
     CHILD_COUNT: "the number of child processes is the default, one for each core",
     SLOTS: "the concurrency is Celery's default, one task for each core",
+    DJANGO_SLOT: "Django's tasks run one at a time until the concurrency is set",
     ONE_AT_A_TIME: "the tasks of installed packages run one at a time",
 }
 
@@ -78,6 +80,8 @@ def _fix(hold: Hold) -> str:
     else:
         total = consent.proposed_concurrency(hold.running * hold.processes, hold.per_core * hold.processes)
         condition = consent.services_take(total)
+        if hold.default == DJANGO_SLOT:
+            condition = f"you vouch {consent.DJANGO_OVERLAP}, and if {condition}"
         values = {"concurrency": total}
         if hold.children is not None:  # or the other tasks would get as many children
             values["children"] = hold.children

@@ -1,4 +1,4 @@
-"""With Django's tasks, those of installed packages run one at a time, and the project's own run side by side."""
+"""With Django's tasks, those of installed packages run one at a time, even if ``-c`` lets the project's own overlap."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def max_at_once(scene: Scene, seconds: float = 0.3) -> dict[str, int]:
 @pytest.mark.parametrize("broker", ["sqlite", "rabbitmq"])
 def test_packages_task_runs_one_at_a_time_and_holds_up_no_other(open_scene: OpenScene, broker: str) -> None:
     scene = open_scene(broker)
-    with site(scene):
+    with site(scene, "-c", "100"):
         peaks = max_at_once(scene)
     assert peaks[PACKAGES] == 1
     assert peaks[OWN] > 1
@@ -66,5 +66,5 @@ def test_packages_task_runs_one_at_a_time_across_processes(open_scene: OpenScene
 @pytest.mark.full
 def test_limit_lets_packages_task_overlap(open_scene: OpenScene) -> None:
     scene = open_scene("sqlite")
-    with site(scene, **{"limit search.*": {"max_running": 3}}):
+    with site(scene, "-c", "100", **{"limit search.*": {"max_running": 3}}):
         assert max_at_once(scene, seconds=1.0)[PACKAGES] == 3

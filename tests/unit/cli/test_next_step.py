@@ -330,3 +330,18 @@ def test_a_service_gets_the_file_as_a_drop_in():
 def test_a_starved_worker_keeps_its_concurrency_and_the_file_says_why():
     found = replace(with_facts({"setup": SETUP}), vitals={"a": NodeVitals(cpu_wait=0.9)})
     assert "stays as it is, because a worker lacks CPU time." in as_ini(propose(found, [], []), found)
+
+
+def test_sharing_djangos_connections_is_proposed_behind_a_comment():
+    found = with_waiting_task(setup={"has_unshared_sessions": True})
+    text, sections = written(found)
+    assert "\n#share_database_connections = yes\n" in file_for(found)
+    assert "a trigger or a stored function" in text
+    assert sections["worker"]["share_database_connections"] == "yes"
+    assert "share_database_connections" not in file_for(with_waiting_task())
+
+
+def test_sharing_goes_into_the_section_that_takes_it():
+    _, sections = written(with_waiting_task(setup={"has_unshared_sessions": True, "name": "mail"}))
+    assert list(sections["worker"]) == ["share_database_connections"]
+    assert "concurrency" in sections["worker mail"]
