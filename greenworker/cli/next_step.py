@@ -84,6 +84,9 @@ def propose(found: Deployment, tasks: Sequence[TaskSummary], findings: Sequence[
         nodes = {key: node for key, node in found.facts.items() if node.setup and node.setup.name == name}
         own = replace(found, facts=nodes)
         for_workers += _for_worker(own, [task for task in green if _setups_running(own, task.name)])
+    if any(task.per_core for task in green) and any(setup.has_unshared_sessions for setup in setups(found)):
+        # [worker NAME] does not take this key. It comes first, because the file repeats no header.
+        for_workers.insert(sum(each.section == "worker" for each in for_workers), _share_sessions())
     return [*for_workers, *sorted(chosen, key=lambda each: each.section)]
 
 
@@ -95,6 +98,15 @@ def _cure(section: str, values: Mapping[str, object], seen: str) -> Proposal:
         seen += ". This limit is a cautious estimate, so write the service's own if you know it"
         vouching = f"With these lines, you vouch {consent.WAITS_FOR_HOST}"
     return Proposal(section, values, seen, vouching)
+
+
+def _share_sessions() -> Proposal:
+    seen = (
+        "A green run keeps its connection to Django's database while it waits, so the server's connections limit the "
+        "runs at once. If tasks return them between queries, a few serve all, and no run has to open a new one"
+    )
+    vouching = f"With this line, you vouch {consent.SHARED_SESSIONS}"
+    return Proposal("worker", {"share_database_connections": "yes"}, seen, vouching)
 
 
 def _worker_section(setup: Setup) -> str:
@@ -205,7 +217,9 @@ def _concurrency(workers: Sequence[Setup], processes: int, per_core: int) -> Pro
     if worker_count > 1:
         seen += f". The number applies to each of the {worker_count} workers"
     vouching = f"You vouch that {consent.services_take(count * worker_count)}. {consent.CHECK_SERVICES}"
-    if not setup.is_prefork:
+    if setup.has_django_concurrency:
+        vouching += f". You also vouch {consent.DJANGO_OVERLAP}"
+    elif not setup.is_prefork:
         vouching += ". A race between runs also becomes more likely"
     return Proposal(section, values, seen, vouching)
 

@@ -69,6 +69,7 @@ def _look(name: str, ping_timeout: float | None) -> SenderView:
         config_sections=[header for each in documents for _, header in each.sections],
         config_keys=[f"{entry.section}.{entry.key}" for each in documents for entry in each.entries],
         reads_dotenv=os.path.realpath(DOTENV) in opened,
+        has_django_tasks=type(app).__module__ == "greenworker.django.app",  # Importing that would need Django.
         nodes=[] if ping_timeout is None else _ping(app, ping_timeout),
     )
 

@@ -45,6 +45,7 @@ class SenderView:
     config_sections: list[str]
     config_keys: list[str]  # as SECTION.KEY
     reads_dotenv: bool
+    has_django_tasks: bool
     nodes: list[str]  # those that have answered on its broker, if they were asked
 
 

@@ -27,6 +27,7 @@ from greenworker.integrations.django.release import uses_django
 from greenworker.integrations.registry import registry
 from greenworker.settings.baseline import (
     baseline_of,
+    has_django_concurrency,
     has_native_pool,
     may_run_green,
 )
@@ -79,6 +80,8 @@ def _setup(node: Node) -> Setup:
         name=node.settings.worker_name,
         baseline=worker.slots.maximum,
         is_prefork=baseline.is_prefork,
+        has_django_concurrency=has_django_concurrency(node.settings),
+        has_unshared_sessions=_has_unshared_sessions(node),
         has_been_full=node.vitals.holds.has_been_full,
         has_autoscale=worker.autoscale is not None,
         children_follow_slots=node.vitals.isolation.children_follow_slots,
@@ -131,6 +134,12 @@ def _unshared_databases() -> dict[str, str]:
     from greenworker.integrations.django.touches import session_touchers  # lazy: only Django projects need it
 
     return session_touchers()
+
+
+def _has_unshared_sessions(node: Node) -> bool:
+    """Return whether nobody has decided if tasks may share the connections to one of Django's database servers."""
+    is_undecided = node.settings.origin("worker", "share_database_connections").is_default
+    return is_undecided and _database_connections(node) > 0
 
 
 def _database_connections(node: Node) -> int:

@@ -21,6 +21,7 @@ from greenworker.control.diagnosis.behavior import runs_per_core
 from greenworker.control.diagnosis.facts import TaskFacts
 from greenworker.control.diagnosis.holds import (
     CHILD_COUNT,
+    DJANGO_SLOT,
     DOCTOR,
     IN_CHILDREN,
     ONE_AT_A_TIME,
@@ -32,7 +33,7 @@ from greenworker.control.diagnosis.vitals import Hold
 from greenworker.control.node import IsolationView, Node
 from greenworker.execution.scheduling import waits
 from greenworker.execution.scheduling.stats import TaskStats
-from greenworker.settings.baseline import has_default_concurrency, may_run_green
+from greenworker.settings.baseline import has_default_concurrency, has_django_concurrency, may_run_green
 
 logger = logging.getLogger(__name__)
 
@@ -136,7 +137,7 @@ class Holds:
             # The gain is that of all the names that share the children or the slots.
             if default in (IN_CHILDREN, CHILD_COUNT):
                 running = max(running, len(self._isolation.children().pids))
-            elif default == SLOTS:
+            elif default in (SLOTS, DJANGO_SLOT):
                 running = self._node.pool.size
             backlog = stats.waiting + depths.get(stats.queue, 0)
             if not (default and backlog):
@@ -169,6 +170,8 @@ class Holds:
             return IN_CHILDREN
         if settings.worker.pool == "solo":
             return None
+        if has_django_concurrency(settings) and not facts.in_children:
+            return DJANGO_SLOT
         if facts.in_children and self._isolation.has_default_children:
             return CHILD_COUNT
         return SLOTS if has_default_concurrency(settings) and not facts.in_children else None

@@ -5,13 +5,14 @@ from __future__ import annotations
 from greenworker.base.records import record
 from greenworker.base.resources import cpu_count
 from greenworker.settings.celery_defaults import AUTO_ORIGINS, CELERY_DEFAULT
-from greenworker.settings.model import Settings
+from greenworker.settings.model import Origin, Settings
 
 MAX_PREFORK_CONCURRENCY = 64  # a larger -c is meant for green threads
 CELERY_PREFETCH_MULTIPLIER = 4
 PREFORK = "prefork"
 PATCHED_POOLS = ("gevent", "eventlet")
 THREAD_POOLS = (*PATCHED_POOLS, "threads")
+DJANGO_DEFAULT = Origin("project", "the default for Django's tasks")  # of their concurrency
 
 
 @record
@@ -94,6 +95,11 @@ def has_default_concurrency(settings: Settings) -> bool:
     return is_per_core and settings.worker.autoscale is None
 
 
+def has_django_concurrency(settings: Settings) -> bool:
+    """Return whether these are Django's tasks, and run one at a time only because nobody has chosen a number."""
+    return settings.origin("worker", "concurrency") == DJANGO_DEFAULT
+
+
 def has_native_pool(settings: Settings) -> bool:
     """Return whether the operator has named a pool without green threads."""
     return settings.worker.pool not in PATCHED_POOLS and not settings.origin("worker", "pool").is_default
@@ -111,4 +117,5 @@ def asks_for_process(settings: Settings) -> bool:
 
 def may_run_green(settings: Settings) -> bool:
     """Return whether the flags leave room for green tasks. With ``-c 1``, a project probably counts on its process."""
-    return not (has_native_pool(settings) or has_one_slot(settings) or settings.worker.max_tasks_per_child == 1)
+    has_chosen_one_slot = has_one_slot(settings) and not has_django_concurrency(settings)
+    return not (has_native_pool(settings) or has_chosen_one_slot or settings.worker.max_tasks_per_child == 1)

@@ -154,6 +154,8 @@ def _plan(namespace: argparse.Namespace) -> ServicePlan:
         celery_unit.add_project_queues(plan, namespace.wait)
     if not plan.ini_file.exists():
         plan.add_defaults(view.config_sections if view else (), view.config_keys if view else ())
+    if view is not None and view.has_django_tasks:
+        plan.add_django_concurrency(view.config_keys)
     plan.check_settings()
     return plan
 

@@ -19,6 +19,15 @@ CHECK_OVERLAP = (
     "To check that, read its code with the full list in docs/explanation/isolation.md, and run its tests with pytest "
     "--watch-shared-state, or a worker with -I greenworker.watch.celery_worker"
 )
+DJANGO_OVERLAP = (
+    "that the runs of your tasks may overlap: that none reads a row and saves it again without a lock or an F() "
+    "expression, or keeps a run's data, such as a customer's API key, in a global"
+)
+SHARED_SESSIONS = (
+    "that no query of Django's ORM leaves state in its database session, as a trigger or a stored function does that "
+    "sets the tenant for row-level security. Otherwise tasks read each other's rows. To check that, search the "
+    "database's triggers, functions and column defaults for SET, set_config, temporary tables and advisory locks"
+)
 SEPARATE = "that no task counts on sharing a global, a cache in memory or a lock with all other runs"
 CHECK_SEPARATE = "To check that, look for the globals that one task fills and another reads"
 WAITS_FOR_HOST = (
