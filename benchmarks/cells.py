@@ -80,7 +80,10 @@ SHARED_BACKEND = (
     "`result_backend_thread_safe` lets its greenlets share one. It is off by default, and has no flag."
 )
 
-GREEN_DJANGO = f"greenworker has `--isolation green`, and `-c {GREEN_SLOTS}` unless its name has a number."
+GREEN_DJANGO = (
+    f"greenworker has `--isolation green`, `share_database_connections = yes` unless its name says always, and "
+    f"`-c {GREEN_SLOTS}` unless its name has a number."
+)
 
 Medians = Mapping[str, Figures]  # contender -> its figures
 
@@ -429,7 +432,7 @@ CELLS = {
         "Chords of 50 empty tasks", "empty", (7_650, 1_530), 4, [PREFORK(2)], send=django_tasks.chord_of_fifty
     ),
     "django-tasks": Cell(
-        "Empty tasks of Django's tasks framework on Redis, with their results",
+        "Empty tasks of Django's tasks framework on Redis, with their results and `-c 1000`",
         partial(rates.empty_tasks, broker="redis"),
         ("greenworker (django.tasks)",),
     ),

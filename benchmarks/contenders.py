@@ -17,7 +17,7 @@ PLAIN_SHOP = "-A benchmarks.apps.shop.celery worker"
 SHOP = f"{PLAIN_SHOP} -l INFO"
 POOLED_SHOP = SHOP.replace("shop.celery", "shop.pooled")
 # Older commits, with which ``--pairs`` compares, do not know --thread-safe.
-GREEN_SHOP = f"greenworker {SHOP} --isolation green"
+GREEN_SHOP = f"greenworker {SHOP} --isolation green --worker-share-database-connections yes"
 GREEN_SLOTS = 200  # enough to fill two cores with tasks that compute for 2 ms and wait for 200 ms
 SQLALCHEMY = "-A benchmarks.apps.celery_sqlalchemy worker -c 2"
 EXPORTS = "-A benchmarks.apps.celery_exports worker"
@@ -157,7 +157,7 @@ CONTENDERS = {
     "greenworker (Django, all cores)": replace(_SHOP, command=f"{_SHOP.command} --processes auto"),
     "greenworker (Django, 32)": replace(_SHOP, command=f"{GREEN_SHOP} -c 32"),
     "greenworker (Django, always)": replace(
-        _SHOP, command=f"{_SHOP.command} --worker-share-database-connections always"
+        _SHOP, command=_SHOP.command.replace("connections yes", "connections always")
     ),
     "greenworker (Django, only ORM)": replace(_SHOP, is_baseline=True),
     "greenworker (Django, idle)": replace(_LEAN_SHOP, command=f"greenworker {SHOP} -c 1"),
@@ -183,7 +183,7 @@ CONTENDERS = {
     },
     "greenworker (django.tasks)": Contender(
         "greenworker",
-        "greenworker worker -A benchmarks.apps.native_django.settings -l WARNING",
+        "greenworker worker -A benchmarks.apps.native_django.settings -c 1000 -l WARNING",
         app="native_django.client",
         tasks=8_000,
     ),

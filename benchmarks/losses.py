@@ -47,7 +47,7 @@ LOSSES = {
         "Raw SQL and then a wait of 1 s. Green threads gain nothing, because each task "
         "[keeps its connection](../how-to/connections.md#tasks-that-keep-their-connections)",
         TASKS,
-        {SAME_SLOTS: "with `--isolation green -c 32`"},
+        {SAME_SLOTS: "with `--isolation green -c 32` and shared connections"},
         {PREFORK(32): "at `-c 32`"},
     ),
     "streams-requests": Loss(

@@ -129,8 +129,9 @@ DJANGO_PROJECT = """
 
 An unchanged project drains a backlog, with PostgreSQL, Redis as broker and result backend, late acks and `-l info`.
 Celery reuses its database connections, and prefork has the best `-c` that was tried, up to {most_children}. greenworker
-runs with `--isolation green -c {slots}`. The figures are tasks per second, and the memory of all processes (PSS) at the
-end of the backlog.
+runs with `--isolation green -c {slots}` and
+[`share_database_connections = yes`](../how-to/connections.md#sharing-connections-between-queries). The figures are
+tasks per second, and the memory of all processes (PSS) at the end of the backlog.
 
 {table}
 {plot}
