@@ -58,6 +58,8 @@ class Bench:
                 free_permits=lambda: self.free,
                 has_waiters=lambda: self.is_waited_for,
                 has_overflow=lambda: self.overflow,
+                admits_subtask=lambda message: False,
+                note_shortage=lambda: None,
             )
         )
         self.scheduler = Scheduler(
