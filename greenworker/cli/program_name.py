@@ -28,5 +28,3 @@ def load_as_celery(settings: Settings, load: Callable[[], App]) -> App:
     if not hasattr(app, "celery"):
         sys.argv[0] = own_name
     return app
-
-

@@ -155,7 +155,7 @@ class _SendingList(list[Any]):
 
     def __init__(self, connection: Any, held: _HeldSends) -> None:
         super().__init__(connection.notifies)
-        self._connection = weakref.proxy(connection)
+        self._connection: Any = weakref.proxy(connection)
         self._held = held
 
     def append(self, notification: Any) -> None:
