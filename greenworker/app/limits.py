@@ -8,7 +8,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 from greenworker.app.options import HasSettings
-from greenworker.app.send.routes import find_pattern
 from greenworker.base.records import record
 from greenworker.base.units import parse_duration
 from greenworker.broker.limits.breaker import MAX_PAUSE, BreakerRule
@@ -26,6 +25,7 @@ from greenworker.broker.limits.notation import (
     split_key,
 )
 from greenworker.errors import SettingsError
+from greenworker.settings.combining import MatchingSections, matching_sections
 from greenworker.settings.model import Settings
 from greenworker.settings.named import LimitSettings
 
@@ -34,6 +34,13 @@ if TYPE_CHECKING:
 
 BUILTIN_PREFIX = "celery."  # of the tasks that Celery itself defines
 OPTIONS = ("rate_limit", "rate_scope", "max_running", "running_scope", "unique", "debounce", "debounce_max_wait")
+# The limit that each of these options qualifies
+QUALIFIED = {
+    "rate_scope": "rate_limit",
+    "burst": "rate_limit",
+    "running_scope": "max_running",
+    "debounce_max_wait": "debounce",
+}
 
 
 class LimitedTask(Protocol):
@@ -122,20 +129,28 @@ def own_options(task: object) -> dict[str, Any]:
     return {name: getattr(task, name) for name in (*OPTIONS, "fair")}
 
 
-def limit_section(task: LimitedTask) -> tuple[str, LimitSettings | None]:
-    """Return the task's section and its name. For Celery's own tasks, a wildcard may only have simple limits."""
-    sections = task.app.settings.limits
-    pattern = find_pattern(sections, task.name)
-    if pattern is None:
-        return "", None
-    section = sections[pattern]
-    is_builtin = task.name.startswith(BUILTIN_PREFIX) and not pattern.startswith(BUILTIN_PREFIX)
-    if is_builtin and section.debounce:
-        return "", None
+def limit_sections(settings: Settings, name: str) -> MatchingSections[LimitSettings]:
+    """Return the sections that apply to a task. For Celery's own tasks, a wildcard may only have simple limits."""
+    matching = matching_sections(settings.limits, name)
+    if name.startswith(BUILTIN_PREFIX):
+        patterns = [each for each in matching.patterns if _suits_built_in(each, settings.limits[each])]
+        return MatchingSections(settings.limits, patterns)
+    return matching
+
+
+def _suits_built_in(pattern: str, section: LimitSettings) -> bool:
+    if pattern.startswith(BUILTIN_PREFIX):
+        return True
     needs_argument = any("argument" in str(getattr(section, name)).split() for name in OPTIONS)
-    if is_builtin and (needs_argument or section.shared or section.pause_after or " " in (section.rate_limit or "")):
-        return "", None
-    return f"limit {pattern}", section
+    has_keyed_rate = " " in (section.rate_limit or "")
+    return not (needs_argument or has_keyed_rate or section.shared or section.pause_after or section.debounce)
+
+
+def limit_source(matching: MatchingSections[LimitSettings], key: str) -> str | None:
+    """Return the pattern of the section from which a task has the value of ``key``, if any."""
+    if key in QUALIFIED:
+        return matching.source_of_qualifier(key, QUALIFIED[key])
+    return matching.source(key)
 
 
 def setting_name(settings: Settings, section: str, key: str, task: str) -> str:
@@ -143,17 +158,30 @@ def setting_name(settings: Settings, section: str, key: str, task: str) -> str:
     return f"{settings.origin(section, key)}: [{section}] of task {task}, {key}"
 
 
+def inheritance_advice(kind: str, matching: MatchingSections[Any], key: str) -> str:
+    """Return the end of such a message if the task has inherited the setting, and otherwise nothing."""
+    narrowest = matching.patterns[0]
+    if matching.source(key) == narrowest:
+        return ""
+    return f'. [{kind} {narrowest}] inherits that key; to stop that, write "{key} =" there'
+
+
 def limits_of(task: LimitedTask) -> LimitOptions:
     """Return the effective limits. Raise ValueError for a bad task option, SettingsError for a bad section."""
-    options, (name, section) = own_options(task), limit_section(task)
+    settings = task.app.settings
+    options = own_options(task)
     limits = read_limits(f"task {task.name}", options, task.declared_function)
-    if section is None:
-        return replace(limits, keyed=_keyed_limits(task.name, "", limits, {}), fair=_fairness(task, limits))
+    matching = limit_sections(settings, task.name)
+    burst_pattern = limit_source(matching, "burst")
+    burst = 1 if burst_pattern is None else settings.limits[burst_pattern].burst or 1
     timed: dict[str, tuple[LimitKey, dict[str, Any]]] = {}
-    for key in (*OPTIONS, "pause_after"):
-        if (value := getattr(section, key)) is None:  # one at a time, so that an error has the right line
+    for key in (*OPTIONS, "pause_after"):  # one at a time, so that an error has the right line
+        pattern = limit_source(matching, key)
+        if pattern is None:
             continue
-        where = f"{task.app.settings.origin(name, key)}: [{name}] of task {task.name}"
+        name, section = f"limit {pattern}", settings.limits[pattern]
+        value = getattr(section, key)
+        where = f"{settings.origin(name, key)}: [{name}] of task {task.name}"
         try:
             if key == "pause_after":
                 words, by = split_key(f"{where}, {key}", value, task.declared_function)
@@ -162,25 +190,32 @@ def limits_of(task: LimitedTask) -> LimitOptions:
             if key == "rate_limit":
                 (value,), by = split_key(f"{where}, {key}", value, task.declared_function)
                 if by.kind != "task" and (rate := parse_rate(value)):
-                    timed[key], value = (by, {"rate": rate, "burst": section.burst or 1}), None
+                    timed[key], value = (by, {"rate": rate, "burst": burst}), None
             options[key] = value
             limits = read_limits(where, options, task.declared_function)
         except ValueError as exc:
-            raise SettingsError([str(exc)]) from None
-    pattern = name.removeprefix("limit ") if section.shared else ""
+            raise SettingsError([f"{exc}{inheritance_advice('limit', matching, key)}"]) from None
+    budgets = {key: _shared_budget(matching, key) for key in ("rate_limit", "max_running", "pause_after")}
     return replace(
         limits,
-        rate_budget=pattern if section.rate_limit else "",
-        burst=section.burst or 1,
-        keyed=_keyed_limits(task.name, pattern, limits, timed, own_running=section.max_running is None),
+        rate_budget=budgets["rate_limit"],
+        burst=burst,
+        keyed=_keyed_limits(task.name, budgets, limits, timed),
         fair=_fairness(task, limits),
     )
 
 
+def _shared_budget(matching: MatchingSections[LimitSettings], limit: str) -> str:
+    """Return the pattern whose tasks count against a limit together, or "" if each task name has its own count."""
+    pattern = matching.source(limit)
+    return pattern if pattern is not None and matching.is_shared(limit) else ""
+
+
 def fair_pattern(task: LimitedTask) -> str | None:
-    """Return the pattern of the most specific section that sets ``fair`` for a task. Other sections do not hide it."""
-    sections = {pattern: each for pattern, each in task.app.settings.limits.items() if each.fair is not None}
-    return None if task.name.startswith(BUILTIN_PREFIX) else find_pattern(sections, task.name)
+    """Return the pattern of the section that sets ``fair`` for a task."""
+    if task.name.startswith(BUILTIN_PREFIX):
+        return None
+    return limit_sections(task.app.settings, task.name).source("fair")
 
 
 def _fairness(task: LimitedTask, limits: LimitOptions) -> Fairness | None:
@@ -196,8 +231,8 @@ def _fairness(task: LimitedTask, limits: LimitOptions) -> Fairness | None:
 
 def unique_of(task: LimitedTask) -> Unique | None:
     """Like ``limits_of(task).unique``, but a task without ``unique`` does not cost its sender the other limits."""
-    _, section = limit_section(task)
-    return limits_of(task).unique if task.unique or (section is not None and section.unique) else None
+    is_unique = task.unique or limit_sections(task.app.settings, task.name).get("unique")
+    return limits_of(task).unique if is_unique else None
 
 
 def _breaker_rule(task: LimitedTask, name: str, section: LimitSettings, words: list[str]) -> BreakerRule:
@@ -208,17 +243,15 @@ def _breaker_rule(task: LimitedTask, name: str, section: LimitSettings, words: l
 
 def _keyed_limits(
     task: str,
-    pattern: str,
+    budgets: Mapping[str, str],
     limits: LimitOptions,
     timed: Mapping[str, tuple[LimitKey, Mapping[str, Any]]],
-    *,
-    own_running: bool = True,
 ) -> tuple[KeyedLimit, ...]:
-    """Combine the limits that have the same key and budget. ``pattern`` is the budget of a section with ``shared``."""
-    parts = [(pattern, *timed[name]) for name in ("pause_after", "rate_limit") if name in timed]
+    """Combine the limits that have the same key and budget. ``budgets`` has the ``_shared_budget`` of each."""
+    parts = [(budgets[name], *timed[name]) for name in ("pause_after", "rate_limit") if name in timed]
     if (running := limits.max_running) is not None:
         fields = {"count": running.count, "shared_running": limits.shared_running}
-        parts.append(("" if own_running else pattern, running.key, fields))
+        parts.append((budgets["max_running"], running.key, fields))
     keyed: dict[tuple[str, str, str], KeyedLimit] = {}
     for budget, key, given in parts:
         index = budget, key.kind, key.name

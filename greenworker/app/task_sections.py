@@ -14,16 +14,17 @@ from greenworker.app.limits import (
     BUILTIN_PREFIX,
     exception_classes_named,
     fair_pattern,
-    limit_section,
+    inheritance_advice,
+    limit_sections,
     limits_of,
     setting_name,
 )
-from greenworker.app.send.routes import find_pattern
 from greenworker.app.services import limit_store, no_limit_store
 from greenworker.app.task import Task
 from greenworker.base.units import format_duration
 from greenworker.broker.limits.notation import parse_fair
 from greenworker.errors import SettingsError
+from greenworker.settings.combining import MatchingSections, matching_sections
 from greenworker.settings.model import Settings
 from greenworker.settings.named import TaskPatternSettings
 
@@ -57,25 +58,25 @@ def prepare_tasks(app: App) -> None:
 def fixed_time_limits(app: App) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Yield each task whose section sets time limits, with the names of those."""
     for task in app.tasks.values():
-        if given := _given(_task_section(app, task.name)[1], TIME_LIMITS):
+        if given := _given(task_sections(app.settings, task.name), TIME_LIMITS):
             yield task.name, tuple(given)
 
 
 def keep_failed_for(app: App, task: Task) -> float:
     """Return the seconds for which a failure of ``task`` is kept, or 0."""
-    own = getattr(_task_section(app, task.name)[1], "keep_failed", None)
+    own = task_sections(app.settings, task.name).get("keep_failed")
     return app.settings.task.keep_failed if own is None else float(own)
 
 
 def is_keep_failed_set(app: App, task: Task) -> bool:
     """Return whether the operator has said for how long a failure of ``task`` is kept."""
-    own = getattr(_task_section(app, task.name)[1], "keep_failed", None)
+    own = task_sections(app.settings, task.name).get("keep_failed")
     return own is not None or app.settings.origin("task", "keep_failed").is_set_by_operator
 
 
 def history_for(app: App, name: str) -> float:
     """Return the seconds for which a run of the task ``name`` is kept in the history, or 0."""
-    own = getattr(_task_section(app, name)[1], "history", None)
+    own = task_sections(app.settings, name).get("history")
     return app.settings.task.history if own is None else float(own)
 
 
@@ -84,41 +85,50 @@ def has_history(settings: Settings) -> bool:
     return bool(settings.task.history or any(section.history for section in settings.tasks.values()))
 
 
-def _task_section(app: App, task_name: str) -> tuple[str, TaskPatternSettings | None]:
-    """Return the task's section and its name. Celery's own tasks keep their policy: chords depend on it."""
-    pattern = find_pattern(app.settings.tasks, task_name)
-    if pattern is None or (task_name.startswith(BUILTIN_PREFIX) and not pattern.startswith(BUILTIN_PREFIX)):
-        return "", None
-    return f"task {pattern}", app.settings.tasks[pattern]
+def task_sections(settings: Settings, name: str) -> MatchingSections[TaskPatternSettings]:
+    """Return the sections that apply to a task.
+
+    A wildcard such as ``*`` is meant for the project's tasks. Celery's own keep their policy: chords depend on it.
+    """
+    matching = matching_sections(settings.tasks, name)
+    if name.startswith(BUILTIN_PREFIX):
+        patterns = [each for each in matching.patterns if each.startswith(BUILTIN_PREFIX)]
+        return MatchingSections(settings.tasks, patterns)
+    return matching
 
 
-def _given(section: TaskPatternSettings | None, names: tuple[str, ...]) -> dict[str, Any]:
-    return {name: value for name in names if (value := getattr(section, name, None)) is not None}
+def _given(matching: MatchingSections[TaskPatternSettings], keys: tuple[str, ...]) -> dict[str, Any]:
+    return {key: value for key in keys if (value := matching.get(key)) is not None}
 
 
 def _apply_section(app: App, task: Task) -> None:
-    name, section = _task_section(app, task.name)
-    limits, policy = _given(section, TIME_LIMITS), _given(section, RETRY_POLICY)
+    matching = task_sections(app.settings, task.name)
+
+    def where(key: str) -> str:
+        return setting_name(app.settings, f"task {matching.source(key)}", key, task.name)
+
+    limits, policy = _given(matching, TIME_LIMITS), _given(matching, RETRY_POLICY)
     hard, soft = (limits.get(key, getattr(task, key)) for key in TIME_LIMITS)
     if limits and hard and soft and soft > hard:
-        where = setting_name(app.settings, name, next(iter(limits)), task.name)
         problem = f"its soft limit of {format_duration(soft)} would exceed its hard limit of {format_duration(hard)}"
-        raise SettingsError([f"{where}: {problem}; set both limits in this section"])
+        raise SettingsError(
+            [f"{where(next(iter(limits)))}: {problem}; set both limits in [task {matching.patterns[0]}]"]
+        )
     for key, value in limits.items():
         setattr(task, key, value)
-    if section is not None and section.acks_late is not None:
-        task.acks_late = section.acks_late
+    if (acks_late := matching.get("acks_late")) is not None:
+        task.acks_late = acks_late
         if (celery_task := getattr(task, "celery", None)) is not None:  # Celery's Request reads it there
-            celery_task.acks_late = section.acks_late
+            celery_task.acks_late = acks_late
     for key in EXCEPTION_LISTS:
         if key in policy:
-            policy[key] = exception_classes_named(setting_name(app.settings, name, key, task.name), policy[key])
+            policy[key] = exception_classes_named(where(key), policy[key])
     if policy:
         try:
             task.use_retry_policy(policy)
         except ValueError as exc:
-            where = setting_name(app.settings, name, next(iter(policy)), task.name)
-            raise SettingsError([f"{where}: {exc}"]) from None
+            key = next(iter(policy))
+            raise SettingsError([f"{where(key)}: {exc}{inheritance_advice('task', matching, key)}"]) from None
 
 
 def _unknown_fair_keys(app: App) -> list[str]:
@@ -163,10 +173,9 @@ def _check_limits(app: App, task: Task) -> None:
     if store is not None:
         store.close()
         return
-    error, (name, section) = no_limit_store(app.settings), limit_section(task)
-    if "fair" in needing and (pattern := fair_pattern(task)) is not None:
-        raise SettingsError([f"{setting_name(app.settings, f'limit {pattern}', 'fair', task.name)}: {error}"])
+    error = no_limit_store(app.settings)
+    matching = limit_sections(app.settings, task.name)
     for key in needing:
-        if getattr(section, key, None) is not None:
-            raise SettingsError([f"{setting_name(app.settings, name, key, task.name)}: {error}"])
+        if (pattern := matching.source(key)) is not None:
+            raise SettingsError([f"{setting_name(app.settings, f'limit {pattern}', key, task.name)}: {error}"])
     raise type(error)(f"task {task.name}, {needing[0]}: {error}")

@@ -69,10 +69,14 @@ class CeleryTask(Task):
         task = self.celery
         body = vars(task).get("_orig_run", task.run)
         if options.get("autoretry_for") and inspect.iscoroutinefunction(body):
-            raise ValueError("Celery cannot retry an async def task automatically; give the task a section of its own")
+            raise ValueError(
+                "Celery cannot retry an async def task automatically; leave autoretry_for empty for this task"
+            )
         if hasattr(task, "_orig_run"):
             if getattr(task.run, "__wrapped__", None) != body:
-                raise ValueError("the project has wrapped its automatic retries; give the task a section of its own")
+                raise ValueError(
+                    "the project has wrapped its automatic retries; leave the retry options empty for this task"
+                )
             task.run = body
             del task._orig_run
         for name, value in options.items():

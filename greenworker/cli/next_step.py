@@ -277,9 +277,9 @@ def changes(proposals: Sequence[Proposal], found: Deployment) -> list[Proposal]:
     """Return the proposals that would change a setting, so no remarks. Those that are unsafe have a ``doubt``."""
     changing = []
     for each in proposals:
-        present, doubt = _present_values(each, found)
-        if any(present.get(key) != str(value) for key, value in each.values.items()):
-            changing.append(each._replace(doubt=doubt))
+        is_set = all(_has_values(setup, each) for setup in setups(found))
+        if each.values and not is_set:
+            changing.append(each._replace(doubt=_doubt(each, found)))
     return changing
 
 
@@ -290,61 +290,34 @@ def as_ini(proposals: Sequence[Proposal], found: Deployment) -> str:
     """
     lines = [HEADER]
     remarks = [each for each in proposals if not each.values]
-    changing = changes(proposals, found)
-    completed: set[str] = set()
-    for each in *remarks, *changing:
+    for each in *remarks, *changes(proposals, found):
         header = f"[{one_line(each.section)}]"
         if header not in lines:
             lines += ["", header]
         lines += [f"# {line}" for line in textwrap.wrap(one_line(each.comment), 110, break_on_hyphens=False)]
         lines += [f"#{key} = {value}".rstrip() for key, value in each.values.items()]
-        present, _ = _present_values(each, found)
-        proposed = {key for other in changing if other.section == each.section for key in other.values}
-        kept = [f"{key} = {value}" for key, value in present.items() if key not in proposed]
-        if kept and each.section not in completed:  # a key may stand in a section only once
-            completed.add(each.section)
-            lines += ["# From the section that has applied so far:", *kept]
     return "\n".join(lines) + "\n"
 
 
-def _present_values(proposal: Proposal, found: Deployment) -> tuple[dict[str, str], str]:
-    """Return the keys and values of the section that now applies to a proposal's tasks, and a doubt or "".
-
-    Only one section applies to a task, so the proposed one would hide it. With a doubt, the values are empty. A
-    proposal for a worker gets neither values nor a doubt.
-    """
-    kind, _, pattern = proposal.section.partition(" ")
-    if kind == "worker":
-        return {}, ""
-    if kind == "host":
-        return _present_host_values(proposal, found)
-    present = None
-    for node, setup in zip(found.facts.values(), setups(found), strict=True):
-        for name in patterns.matching(node.tasks, pattern):
-            header = f"{kind} {node.tasks[name].sections[kind]}"
-            values = _section_values(setup, header)
-            # One new section cannot stand in for sections whose values differ between these tasks or nodes. ``present``
-            # has those of the previous task.
-            if present not in (None, values):
-                return {}, "only one section applies to a task: merge it with those that you have"
-            present = values
-    return present or {}, ""
+def _has_values(setup: Setup, proposal: Proposal) -> bool:
+    present = _section_values(setup, proposal.section)
+    return all(present.get(key) == str(value) for key, value in proposal.values.items())
 
 
-def _present_host_values(proposal: Proposal, found: Deployment) -> tuple[dict[str, str], str]:
-    """Like ``_present_values``, for a host."""
-    name, _ = split_host(proposal.section.removeprefix("host "))
-    present: dict[str, str] = {}
-    for setup in setups(found):
-        for header in {each.rpartition(".")[0] for each in setup.task_settings if each.startswith("host ")}:
-            if header == proposal.section:
-                present = _section_values(setup, header)
-            elif patterns.matches(name, split_host(header.removeprefix("host "))[0]):
-                return {}, f"only one section applies to a host: merge it with [{one_line(header)}]"
+def _doubt(proposal: Proposal, found: Deployment) -> str:
+    """Return why a proposal's lines must not be used as they are, or ""."""
     count = proposal.values.get("max_running")
-    if isinstance(count, int) and 0 < int(present.get("max_running", 0)) < count:
-        return {}, "it would raise the host's present max_running"
-    return present, ""
+    if not (proposal.section.startswith("host ") and isinstance(count, int)):
+        return ""
+    name, _ = split_host(proposal.section.removeprefix("host "))
+    for setup in setups(found):
+        headers = {each.rpartition(".")[0] for each in setup.task_settings if each.startswith("host ")}
+        for header in sorted(headers):
+            pattern, _ = split_host(header.removeprefix("host "))
+            present = int(_section_values(setup, header).get("max_running") or 0)
+            if patterns.matches(name, pattern) and 0 < present < count:
+                return f"it would raise the max_running of [{one_line(header)}]"
+    return ""
 
 
 def _section_values(setup: Setup, header: str) -> dict[str, str]:

@@ -524,7 +524,12 @@ def banner(controller: WorkController) -> str:
     if (children := controller.isolation.describe()) is not None:
         rows["children"] = children
     lines = [f"greenworker {greenworker.__version__} {controller.hostname}"]
-    return "\n".join(lines + [f"  {name:<8} {value}" for name, value in rows.items()])
+    lines += [f"  {name:<8} {value}" for name, value in rows.items()]
+    if any(len(each) > 1 for each in (settings.tasks, settings.limits, settings.routes, settings.hosts)):
+        from greenworker.cli.inherited import MAX_LINES, inherited_values  # lazy: most workers have few sections
+
+        lines += [f"  inherits {line}" for line in inherited_values(app, limit=MAX_LINES)]
+    return "\n".join(lines)
 
 
 def _queue(queue: QueueSpec) -> str:

@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-import dataclasses
 import difflib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 from greenworker.app.app import App
-from greenworker.app.send.routes import find_pattern
 from greenworker.base import patterns
 from greenworker.base.introspection import signature_of
 from greenworker.cli.django_project import uses_django_tasks
 from greenworker.cli.project import find_app_name
 from greenworker.worker.beat.timetable import TYPO_SIMILARITY
 
-INHERITED = ("fair",)  # the keys that a more specific section does not hide
-
 
 def section_warnings(app: App) -> Iterator[str]:
-    """Yield a warning for each section that matches no task, or that hides keys of another section."""
-    for kind, sections in _by_kind(app):
-        yield from _unmatched(app, kind, sections)
-        yield from _hiding(app, kind, sections)
+    """Yield a warning for each section that matches no task, or that does not fit its task."""
+    yield from unmatched_sections(app)
     for name, entry in app.settings.periodic.items():
         if entry.task is not None and entry.task not in app.tasks:
             yield f"{app.settings.origin(f'beat {name}', 'task')}: [beat {name}] task: {app.tasks.unknown(entry.task)}"
@@ -33,7 +27,7 @@ def section_warnings(app: App) -> Iterator[str]:
     if uses_django_tasks(find_app_name(app.settings)) and app.settings.origin("worker", "queues").is_default:
         for pattern, route in app.settings.routes.items():
             if route.queue not in (None, *app.settings.worker.queues):
-                yield f"{_located(app, f'route {pattern}', route)} queue: {route.queue} is not in the QUEUES of TASKS"
+                yield f"{_located(app, f'route {pattern}')} queue: {route.queue} is not in the QUEUES of TASKS"
 
 
 def unmatched_sections(app: App) -> Iterator[str]:
@@ -54,43 +48,21 @@ def _wrong_arguments(app: App, name: str, task: Any) -> Iterator[str]:
         if definition or task.typing:
             signature_of(definition.func if definition else task.run).bind(*context, *entry.args, **entry.kwargs)
     except TypeError as exc:
-        yield f"{_located(app, f'beat {name}', entry)} args and kwargs do not suit {entry.task}: {exc}"
+        yield f"{_located(app, f'beat {name}')} args and kwargs do not suit {entry.task}: {exc}"
 
 
 def _unmatched(app: App, kind: str, sections: Mapping[str, Any]) -> Iterator[str]:
     names = list(app.tasks)
-    for pattern, section in sections.items():
+    for pattern in sections:
         if pattern in names or patterns.matching(names, pattern):
             continue
         similar = difflib.get_close_matches(pattern, names, n=1)
         advice = f"did you mean {similar[0]}?" if similar else "`greenworker inspect registered` lists the names"
-        yield f"{_located(app, f'{kind} {pattern}', section)} matches no task, so it has no effect; {advice}"
+        yield f"{_located(app, f'{kind} {pattern}')} matches no task, so it has no effect; {advice}"
 
 
-def _hiding(app: App, kind: str, sections: Mapping[str, Any]) -> Iterator[str]:
-    chosen = {name: pattern for name in sorted(app.tasks) if (pattern := find_pattern(sections, name))}
-    for pattern, section in sections.items():
-        overridden: dict[str, list[str]] = {}  # the names that this section matches, by the pattern that applies
-        for name in patterns.matching(chosen, pattern):
-            overridden.setdefault(chosen[name], []).append(name)
-        for winner, names in overridden.items():
-            hidden = [key for key in _keys(section) if key not in (*_keys(sections[winner]), *INHERITED)]
-            if not hidden:
-                continue
-            where = _located(app, f"{kind} {winner}", sections[winner])
-            others = f" and {len(names) - 1} more" if len(names) > 1 else ""
-            yield (
-                f"{where} hides {', '.join(hidden)} of [{kind} {pattern}] "
-                f"from task {names[0]}{others}, because only one section applies; repeat the keys that should apply"
-            )
-
-
-def _keys(section: Any) -> list[str]:
-    """Return the keys that a section sets."""
-    return [field.name for field in dataclasses.fields(section) if getattr(section, field.name) is not None]
-
-
-def _located(app: App, name: str, section: Any) -> str:
+def _located(app: App, name: str) -> str:
     """Return a section's heading, after the file and line of one of its keys."""
-    keys = _keys(section)
-    return f"{app.settings.origin(name, keys[0])}: [{name}]" if keys else f"[{name}]"
+    origins = (origin for (section, _), origin in app.settings.origins.items() if section == name)
+    origin = next(origins, None)
+    return f"[{name}]" if origin is None else f"{origin}: [{name}]"

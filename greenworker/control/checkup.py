@@ -12,7 +12,6 @@ from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 
-from greenworker.app.send.routes import find_pattern
 from greenworker.base.catalog import guard
 from greenworker.base.catalog.integrations import INTEGRATIONS
 from greenworker.base.resources import cpu_count
@@ -178,7 +177,6 @@ def _tasks(node: Node, names: Sequence[str]) -> dict[str, TaskFacts]:
             measured[name],
             acks_late=bool(task.acks_late),
             time_limit=task.time_limit,
-            sections={"task": find_pattern(node.settings.tasks, name)},
             runs=runs.get(name, 0),
             runtime=runtimes.get(name),
             tally=None if stats is None else read(Tally, stats.tally.describe(stats.ended)),

@@ -230,7 +230,10 @@ def _settings(effective: Mapping[tuple[str, str], RawValue]) -> Settings:
     """Build Settings from the effective values, replacing invalid ones with their defaults."""
     values: dict[str, dict[str, Any]] = {section.name: {} for section in table.SECTIONS}
     for (section, _), value in effective.items():
-        values.setdefault(section, {})[value.row.attribute] = value.convert()[0]
+        own = values.setdefault(section, {})
+        own[value.row.attribute] = value.convert()[0]
+        if not value.text and _has_pattern(section):
+            own["emptied"] = own.get("emptied", frozenset()) | {value.row.key}
     return Settings(
         **{section.name: section.model(**values[section.name]) for section in table.SECTIONS},
         workers=_named(table.NAMED_WORKER, values),
@@ -242,6 +245,12 @@ def _settings(effective: Mapping[tuple[str, str], RawValue]) -> Settings:
         periodic=_named(table.PERIODIC, values),
         origins=MappingProxyType({name: value.origin for name, value in effective.items()}),
     )
+
+
+def _has_pattern(header: str) -> bool:
+    word, pattern = table.split_section(header)
+    kinds = (table.ROUTE, table.LIMIT, table.HOST, table.TASK_PATTERN)
+    return bool(pattern) and word in {each.name for each in kinds}
 
 
 def _named(section: table.Section, values: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any
 
@@ -154,11 +154,18 @@ class QueueSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class RouteSettings:
+class PatternSettings:
+    """The base of the sections that ``combining`` applies together. ``emptied`` has the keys with an empty value."""
+
+    emptied: frozenset[str] = field(default=frozenset(), kw_only=True)
+
+
+@dataclass(frozen=True, slots=True)
+class RouteSettings(PatternSettings):
     """Routing for tasks whose names match PATTERN, where * matches any characters and ? matches one.
 
-    [route PATTERN] sections can only be set in INI files. If several patterns match, the one with the most literal
-    characters wins, or the first in case of a tie. Options of the call and App(router=...) override the route.
+    [route PATTERN] sections can only be set in INI files. If several patterns match, each value comes from the most
+    specific section that sets it. Options of the call and App(router=...) override the route.
     """
 
     queue: str | None = optional(
@@ -177,11 +184,11 @@ _EXCEPTIONS = Names("CLASS,...", "exception classes such as OSError, requests.Ti
 
 
 @dataclass(frozen=True, slots=True)
-class TaskPatternSettings:
+class TaskPatternSettings(PatternSettings):
     """Options for tasks whose names match PATTERN, where * matches any characters and ? matches one.
 
-    [task PATTERN] sections can only be set in INI files. If several patterns match, one wins, as for routes. These
-    options override the ones in the task's definition.
+    [task PATTERN] sections can only be set in INI files. If several patterns match, each value comes from the most
+    specific section that sets it. These options override the ones in the task's definition.
     """
 
     isolation: str | None = optional(
@@ -240,11 +247,12 @@ _PER_KEY = rf"(\s+{_KEY})?"
 
 
 @dataclass(frozen=True, slots=True)
-class LimitSettings:
+class LimitSettings(PatternSettings):
     """Limits for tasks whose names match PATTERN, where * matches any characters and ? matches one.
 
-    [limit PATTERN] sections can only be set in INI files. If several patterns match, one wins, as for routes. These
-    limits override the ones in the task's definition. docs/how-to/rate-limits.md explains each limit.
+    [limit PATTERN] sections can only be set in INI files. If several patterns match, each limit comes from the most
+    specific section that sets it. These limits override the ones in the task's definition.
+    docs/how-to/rate-limits.md explains each limit.
     """
 
     shared: bool | None = optional(
@@ -289,8 +297,7 @@ class LimitSettings:
             "a key, such as per argument customer, per header tenant or per host of argument url, or no",
             f"no|{_KEY}",
         ),
-        "Let the customers, or other keys, that have waiting tasks take turns. More specific sections inherit this. "
-        "See docs/how-to/fairness.md.",
+        "Let the customers, or other keys, that have waiting tasks take turns. See docs/how-to/fairness.md.",
         default_note="the task's own, or the key of max_running",
     )
     pause_after: str | None = optional(
@@ -346,11 +353,11 @@ class LimitSettings:
 
 
 @dataclass(frozen=True, slots=True)
-class HostSettings:
+class HostSettings(PatternSettings):
     """Limits for the HTTP and SMTP calls that tasks make to the hosts that match PATTERN, which may end in a port.
 
-    [host PATTERN] sections can only be set in INI files. If several patterns match, one wins, as for routes. A call
-    waits until the limits allow it. See docs/how-to/host-limits.md.
+    [host PATTERN] sections can only be set in INI files. If several patterns match, each limit comes from the most
+    specific section that sets it. A call waits until the limits allow it. See docs/how-to/host-limits.md.
     """
 
     shared: bool = setting(

@@ -7,6 +7,7 @@ from typing import Any
 
 from greenworker.settings import table, urls
 from greenworker.settings.model import Settings
+from greenworker.settings.named import PatternSettings
 from greenworker.settings.secrets import MASK, has_password, mask_url
 
 _HEADER = """\
@@ -20,7 +21,11 @@ def settings_text(settings: Settings) -> str:
     for name, section, values in sections(settings):
         lines += ["", f"[{name}]"]
         for row in section.rows:
-            lines += _value_lines(row, name, row.value_in(values), settings)
+            comment, *value_lines = _value_lines(row, name, row.value_in(values), settings)
+            # Read back, an empty value would stop the inheritance of its key.
+            is_left_open = isinstance(values, PatternSettings) and settings.origin(name, row.key).is_default
+            mark = "#" if is_left_open else ""
+            lines += [comment, *(mark + line for line in value_lines)]
     return "\n".join(lines) + "\n"
 
 

@@ -172,6 +172,8 @@ NAMED_SECTIONS = (NAMED_WORKER, QUEUE, ROUTE, LIMIT, HOST, TASK_PATTERN, PERIODI
 
 def _rows(section: Section) -> Iterator[SettingRow]:
     for field in fields(section.model):
+        if field.name == "emptied":  # not a setting: see PatternSettings
+            continue
         spec: SettingSpec = field.metadata["spec"]
         described = {part.name: getattr(spec, part.name) for part in fields(spec)}
         default = field.default_factory() if field.default_factory is not MISSING else field.default

@@ -7,7 +7,6 @@ override the code's.) A retry is not routed again: it returns to the queue that 
 
 from __future__ import annotations
 
-import fnmatch
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -15,6 +14,7 @@ from typing import Any
 from greenworker.app.options import SendOptions, check_names
 from greenworker.broker.delivery import QueueSpec
 from greenworker.errors import AppError
+from greenworker.settings.combining import matching_sections
 from greenworker.settings.model import Settings
 from greenworker.settings.named import RouteSettings
 
@@ -48,26 +48,9 @@ def route(  # noqa: PLR0917 - the arguments of send_task, plus the routing rules
 
 def configured_route(sections: Mapping[str, RouteSettings], name: str) -> dict[str, Any]:
     """Return the options that ``[route PATTERN]`` assigns to the task ``name``."""
-    section = find_section(sections, name)
-    options = {} if section is None else {"queue": section.queue, "priority": section.priority}
+    matching = matching_sections(sections, name)
+    options = {"queue": matching.get("queue"), "priority": matching.get("priority")}
     return {key: value for key, value in options.items() if value is not None}
-
-
-def find_section[Section](sections: Mapping[str, Section], name: str) -> Section | None:
-    """Return the section that ``find_pattern`` chooses."""
-    pattern = find_pattern(sections, name)
-    return None if pattern is None else sections[pattern]
-
-
-def find_pattern(sections: Mapping[str, object], name: str) -> str | None:
-    """Return ``name`` if a section has that name, or else the matching pattern with the most literal characters.
-
-    Ties go to the first pattern, so the order of sections in the settings files rarely matters.
-    """
-    if name in sections:
-        return name
-    matching = [pattern for pattern in sections if fnmatch.fnmatchcase(name, pattern)]
-    return max(matching, key=_literal_length, default=None)
 
 
 def merge_options(lower: Mapping[str, Any], upper: Mapping[str, Any]) -> dict[str, Any]:
@@ -75,10 +58,6 @@ def merge_options(lower: Mapping[str, Any], upper: Mapping[str, Any]) -> dict[st
     if "queue" in upper or "exchange" in upper:
         lower = {key: value for key, value in lower.items() if key not in DESTINATION_KEYS}
     return {**lower, **upper}
-
-
-def _literal_length(pattern: str) -> int:
-    return sum(character not in "*?" for character in pattern)
 
 
 def _router_options(

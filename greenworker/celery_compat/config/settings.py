@@ -283,8 +283,9 @@ def with_project(settings: Settings, celery: Any) -> Settings:
         )
     merged.result()  # raise the problems found so far, which are more informative than broker errors
     _add_servers(merged, project, celery)
-    if celery.conf.worker_disable_rate_limits and "*" not in settings.limits:
-        unlimited = {**settings.limits, "*": LimitSettings(rate_limit="0/s")}
+    if celery.conf.worker_disable_rate_limits and merged.is_unset("limit *", "rate_limit"):
+        for_all = settings.limits.get("*", LimitSettings())
+        unlimited = {**settings.limits, "*": replace(for_all, rate_limit="0/s")}
         merged.settings = replace(merged.settings, limits=MappingProxyType(unlimited))
         merged.origins["limit *", "rate_limit"] = from_project("worker_disable_rate_limits")
     return merged.result()

@@ -14,6 +14,7 @@ from greenworker.cli.celery_flags import add_celery_flags
 from greenworker.cli.celery_variables import flags_from_variables
 from greenworker.cli.concurrency_check import check_auto_concurrency
 from greenworker.cli.django_project import uses_django_tasks
+from greenworker.cli.inherited import inherited_values
 from greenworker.cli.output import print_stderr, warn
 from greenworker.cli.pool_choice import NATIVE_POOL
 from greenworker.cli.program_name import load_as_celery
@@ -84,7 +85,8 @@ def run(namespace: argparse.Namespace) -> int:
         warnings += [*default_queue_warnings(app), *section_warnings(app), *socketio_warnings()]
     print(_summary(settings, len(warnings) + len(guard.logged_warnings)))
     if app is not None:
-        print("\n".join([f"  tasks    {app.tasks.own_count()}", *project_lines(app, settings)]))
+        inherited = [f"  inherits {line}" for line in inherited_values(app)]
+        print("\n".join([f"  tasks    {app.tasks.own_count()}", *inherited, *project_lines(app, settings)]))
     elif settings.covered_queues:
         print("The sections replace the app's default queues. Add --import to check that none is left out.")
     elif settings.origin("broker", "url").is_default and (name := settings.worker.app) and not uses_django_tasks(name):

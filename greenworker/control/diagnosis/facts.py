@@ -30,12 +30,11 @@ class Tally:
 class TaskFacts:
     """A task name on one node."""
 
-    # Its settings. ``sections`` has the pattern of the [task] section that applies to it, under the key "task".
+    # Its settings
     isolation: str = ""  # green or process
     has_own_isolation: bool = False
     acks_late: bool = False
     time_limit: float | None = None
-    sections: Mapping[str, str | None] = field(default_factory=dict)
 
     # Where it runs
     in_children: bool = False

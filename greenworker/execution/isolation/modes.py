@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from greenworker.app.app import App
 from greenworker.app.limits import BUILTIN_PREFIX
-from greenworker.app.send.routes import find_pattern
+from greenworker.app.task_sections import task_sections
 from greenworker.base.patterns import pattern_for
 from greenworker.settings.baseline import PREFORK, asks_for_process
 from greenworker.settings.model import Settings
@@ -81,12 +81,15 @@ class Modes:
         return mode._replace(is_own=True) if mode == FOR_PREFORK else mode
 
     def _section(self, name: str) -> TaskPatternSettings:
-        """A wildcard such as ``*`` is meant for the project's tasks, and does not vouch for the built-in ones."""
-        sections = self._settings.tasks
-        pattern = find_pattern(sections, name)
-        if pattern is None or (name.startswith(BUILTIN_PREFIX) and not pattern.startswith(BUILTIN_PREFIX)):
-            return TaskPatternSettings()
-        return sections[pattern]
+        """Return the two keys that decide, as the task's sections set them."""
+        matching = task_sections(self._settings, name)
+        isolation, thread_safe = matching.get("isolation"), matching.get("thread_safe")
+        if isolation == GREEN and thread_safe is False:
+            keys = {matching.source(key): key for key in ("thread_safe", "isolation")}
+            narrower = next(keys[pattern] for pattern in matching.patterns if pattern in keys)
+            if narrower == "thread_safe":  # it withdraws the consent that a wider section gives
+                isolation = None
+        return TaskPatternSettings(isolation=isolation, thread_safe=thread_safe)
 
     def _resolve(self, own: str | None, is_thread_safe: bool) -> Mode:
         """Return the mode of a task whose option or section has the isolation ``own``."""

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from greenworker.app.app import App
-from greenworker.app.limits import LimitOptions, limit_section, limits_of
+from greenworker.app.limits import LimitOptions, limit_sections, limits_of
 from greenworker.app.task_keys import label_of, named_keys, value_text
 from greenworker.base.clock import Clock
 from greenworker.broker.publisher import Outgoing
@@ -110,7 +110,7 @@ class KeysInLog(Middleware):
     runs_in_child = True
 
     def __init__(self, app: App) -> None:
-        logged = [task for task in app.tasks.values() if getattr(limit_section(task)[1], "log_keys", None)]
+        logged = [task for task in app.tasks.values() if limit_sections(app.settings, task.name).get("log_keys")]
         self._keys = {task.name: named_keys(task) for task in logged}
         self._current: dict[str, Mapping[str, str]] = {}  # by task id, like the next
         self._ended: OrderedDict[str, Mapping[str, str]] = OrderedDict()

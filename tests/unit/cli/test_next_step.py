@@ -31,6 +31,7 @@ SETUP = {
 }
 GROW = {"concurrency": 100, "children": 8}
 WAITING = {
+    "acks_late": True,
     "isolation": "process",
     "in_children": True,
     "is_in_children_by_default": True,
@@ -235,10 +236,10 @@ def test_the_comment_says_if_a_tasks_runs_often_go_wrong():
     assert "But 25% of its runs have gone wrong" in text
 
 
-def test_the_section_that_turns_a_task_green_repeats_the_one_that_it_hides():
-    found = with_waiting_task({"sections": {"task": "*"}}, {"task_settings": {"task *.time_limit": "30s"}})
-    assert written(found)[1]["task a"] == {"isolation": "green", "time_limit": "30s"}
-    assert sections_of(file_for(found)) == {"task a": {"time_limit": "30s"}}, "one line is all there is to switch on"
+def test_an_early_acked_task_gets_late_acks_beside_green_and_repeats_no_wider_section():
+    found = with_waiting_task({"acks_late": False}, {"task_settings": {"task *.time_limit": "30s"}})
+    assert written(found)[1]["task a"] == {"isolation": "green", "acks_late": "yes"}
+    assert sections_of(file_for(found)) == {}, "each line needs consent"
 
 
 @pytest.mark.parametrize(
@@ -247,7 +248,8 @@ def test_the_section_that_turns_a_task_green_repeats_the_one_that_it_hides():
         ({}, False),
         ({"host api.max_running": "9"}, False),
         ({"host api.max_running": "1"}, True),
-        ({"host *.burst": "2"}, True),
+        ({"host *.rate_limit": "2/s"}, False),
+        ({"host *.max_running": "1"}, True),
     ],
 )
 def test_a_hosts_limit_needs_consent_too_and_the_comment_says_if_it_would_lift_another(present, has_doubt):

@@ -1,14 +1,16 @@
-"""Which section ``[host PATTERN]`` applies to a call, and which calls it counts together."""
+"""Which sections ``[host PATTERN]`` apply to a call, and which calls they count together."""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
 from greenworker.base.patterns import matches
 from greenworker.broker.limits.hosts import ascii_name
 from greenworker.broker.limits.notation import parse_rate
+from greenworker.settings.combining import MatchingSections, literal_length
 from greenworker.settings.named import HostSettings, split_host
 
 CACHED_HOSTS = 10_000
@@ -28,18 +30,49 @@ class HostRules:
     """``find`` takes a host as ``name:port``, and returns its limit, or None if it has none."""
 
     def __init__(self, sections: Mapping[str, HostSettings]) -> None:
-        most_specific_first = sorted(sections, key=lambda pattern: -sum(each not in "*?" for each in pattern))
-        self._rules = [(*_normalize(pattern), pattern, sections[pattern]) for pattern in most_specific_first]
+        self._sections = sections
+        most_specific_first = sorted(sections, key=_specificity, reverse=True)
+        self._rules = [(*_normalize(pattern), pattern) for pattern in most_specific_first]
         self.find = functools.lru_cache(CACHED_HOSTS)(self._find)
 
-    def _find(self, host: str) -> HostLimit | None:
+    def sections_for(self, host: str) -> MatchingSections[HostSettings]:
+        """Return the sections that apply to a host. One that only says ``max_running = 0`` exempts it from the rest."""
         name, port = _normalize(host)
-        for pattern, wanted_port, header, section in self._rules:
-            if matches(name, pattern) and wanted_port in ("", port):
-                key = (pattern if section.shared else name) + (wanted_port and f":{wanted_port}")
-                limit = HostLimit(key, section.max_running or 0, parse_rate(section.rate_limit), section, header)
-                return limit if limit.max_running or limit.rate else None
-        return None
+        patterns = []
+        for wanted_name, wanted_port, pattern in self._rules:
+            if matches(name, wanted_name) and wanted_port in ("", port):
+                patterns.append(pattern)
+                section = self._sections[pattern]
+                if section.max_running == 0 and section.rate_limit is None:
+                    break
+        return MatchingSections(self._sections, patterns)
+
+    def _find(self, host: str) -> HostLimit | None:
+        matching = self.sections_for(host)
+        running = self._limit(host, matching.source("max_running"))
+        rate = self._limit(host, matching.source("rate_limit"))
+        if running is None or not running.max_running:
+            return rate._replace(max_running=0) if rate and rate.rate else None
+        if rate is None or not rate.rate:
+            return running._replace(rate=None)
+        section = replace(rate.section, max_running=running.max_running, running_scope=running.section.running_scope)
+        return running._replace(rate=rate.rate, section=section)
+
+    def _limit(self, host: str, pattern: str | None) -> HostLimit | None:
+        if pattern is None:
+            return None
+        section = self._sections[pattern]
+        wanted_name, wanted_port = _normalize(pattern)
+        name = wanted_name if section.shared else _normalize(host)[0]
+        key = f"{name}:{wanted_port}" if wanted_port else name
+        return HostLimit(key, section.max_running or 0, parse_rate(section.rate_limit), section, pattern)
+
+
+def _specificity(pattern: str) -> tuple[int, bool, bool]:
+    """A host's name says more than a port, so ``api.example.org`` goes before ``*.example.org:8443``."""
+    name, port = split_host(pattern)
+    is_exact = literal_length(name) == len(name)
+    return literal_length(name), is_exact, bool(port)
 
 
 def _normalize(host: str) -> tuple[str, str]:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from greenworker import App
-from greenworker.app.send.routes import find_section
+from greenworker.app.send.routes import configured_route
 from greenworker.errors import AppError, Retry
 from greenworker.settings.model import Settings
 from greenworker.settings.named import QueueSettings, RouteSettings
@@ -46,16 +46,14 @@ def test_most_specific_pattern_wins(name: str, pattern: str) -> None:
     patterns = ("*", "shop.*", "shop.add*", "shop.?", "shop.add", "s*")
     for order in (patterns, patterns[::-1]):
         sections = {each: RouteSettings(queue=each) for each in order if not (each == "shop.*" and name == "shop.x")}
-        found = find_section(sections, name)
-        assert found is not None
-        assert found.queue == pattern
+        assert configured_route(sections, name) == {"queue": pattern}
 
 
 def test_first_of_equally_specific_patterns_wins() -> None:
     sections = {"a*": RouteSettings(queue="first"), "*b": RouteSettings(queue="second")}
-    assert find_section(sections, "ab") is sections["a*"]
-    assert find_section(dict(reversed(sections.items())), "ab") is sections["*b"]
-    assert find_section(sections, "cd") is None
+    assert configured_route(sections, "ab") == {"queue": "first"}
+    assert configured_route(dict(reversed(sections.items())), "ab") == {"queue": "second"}
+    assert configured_route(sections, "cd") == {}
 
 
 def test_precedence_is_call_router_route_task_default() -> None:

@@ -6,6 +6,7 @@ import os
 import pty
 import subprocess
 import sys
+import re
 from pathlib import Path
 
 import pytest
@@ -174,10 +175,10 @@ def test_import_warns_of_sections_without_effect(tmp_path: Path, app: str) -> No
     done = run(tmp_path, "check-config", "--import", "-A", "shop", "-C", ini)
     expected = [
         "shop.ini:7: [task shop.mial] matches no task, so it has no effect; did you mean shop.mail?",
-        "shop.ini:5: [task shop.mail] hides time_limit of [task shop.*] from task shop.mail,",
         "shop.ini:15: [limit store.*] matches no task",
-        "shop.ini:13: [limit shop.s*] hides rate_limit of [limit shop.*] from task shop.sell and 1 more,",
     ]
     assert done.returncode == 0, done.stderr
     for part, line in zip(expected, done.stderr.splitlines(), strict=True):
         assert part in line
+    assert re.search(r"inherits \[task shop.mail\] takes time_limit = \w+ from \[task shop.\*\]", done.stdout)
+    assert "inherits [limit shop.s*] takes rate_limit = 1/s from [limit shop.*]" in done.stdout

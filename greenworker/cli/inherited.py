@@ -1,0 +1,54 @@
+"""Lists the values that sections with patterns inherit from wider ones, since no one place in a file shows them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from greenworker.app.app import App
+from greenworker.app.limits import limit_sections
+from greenworker.app.task_sections import task_sections
+from greenworker.broker.limits.calls.rules import HostRules
+from greenworker.settings import table
+from greenworker.settings.combining import MatchingSections, matching_sections
+from greenworker.settings.named import split_host
+
+MAX_LINES = 30
+# These are named with the limit that they qualify, or belong to one section only.
+QUALIFIERS = ("shared", "burst", "rate_scope", "running_scope", "pause_on", "max_pause", "debounce_max_wait")
+
+
+def inherited_values(app: App, *, limit: int | None = None) -> list[str]:
+    """Return a line for each pair of sections between which a value is inherited, but at most ``limit`` and a note."""
+    settings = app.settings
+    routed = [*app.tasks, *settings.routes]  # a sender may route tasks that it does not define
+    lines = [
+        *_describe(table.TASK_PATTERN, (task_sections(settings, name) for name in app.tasks)),
+        *_describe(table.LIMIT, (limit_sections(settings, name) for name in app.tasks)),
+        *_describe(table.ROUTE, (matching_sections(settings.routes, name) for name in routed)),
+        *_describe(table.HOST, map(HostRules(settings.hosts).sections_for, _sample_hosts(settings.hosts))),
+    ]
+    if limit is None or len(lines) <= limit:
+        return lines
+    return [*lines[:limit], f"and {len(lines) - limit} more, which greenworker check-config --import lists"]
+
+
+def _sample_hosts(patterns: Iterable[str]) -> list[str]:
+    """Return each name in the patterns with each of their ports, and with one that none of them has."""
+    parts = [split_host(pattern) for pattern in patterns]
+    names = dict.fromkeys(name for name, _ in parts)
+    ports = dict.fromkeys(["0", *(port for _, port in parts if port)])
+    return [f"{name}:{port}" for name in names for port in ports]
+
+
+def _describe(kind: table.Section, combinations: Iterable[MatchingSections[Any]]) -> Iterator[str]:
+    inherited: dict[tuple[str, str], dict[str, None]] = defaultdict(dict)  # by the heir and the source
+    for matching in combinations:
+        for row in kind.rows:
+            source = None if row.key in QUALIFIERS else matching.source(row.key)
+            if source is not None and source != matching.patterns[0]:
+                value = row.kind.format(matching.get(row.key))
+                inherited[matching.patterns[0], source][f"{row.key} = {value}"] = None
+    for (heir, source), values in inherited.items():
+        yield f"[{kind.name} {heir}] takes {', '.join(values)} from [{kind.name} {source}]"
