@@ -44,7 +44,8 @@ broker gives the message to another worker.
 | The message is acked | before the task starts | after the task's result is stored |
 | If the worker dies meanwhile | the task is lost | the task runs again from the start |
 
-Use late acks for every task that is [safe to run twice](../how-to/duplicates.md). Even an early-acked task can run twice,
+Use late acks for every task that is [safe to run twice](../how-to/duplicates.md), in its code or with
+`acks_late = yes` in `[task PATTERN]`. Even an early-acked task can run twice,
 if the broker fails while its ack is on the way, or if it is sent just as a RabbitMQ connection breaks.
 
 ## After a crash

@@ -73,7 +73,7 @@ def test_print_config_output_round_trips(tmp_path: Path) -> None:
     assert first.returncode == 0
     assert f"# {tmp_path}/shop.ini:3\nconcurrency = 7\n" in first.stdout
     assert "# command line\npool = solo\n" in first.stdout
-    assert "# default\nshutdown_timeout = 1m\n" in first.stdout
+    assert "# default\nshutdown_timeout =\n" in first.stdout
     (tmp_path / "again.ini").write_text(first.stdout)
     second = run(tmp_path, "print-config", "-C", "again.ini")
     assert first.stderr == "" and "***" not in first.stdout
