@@ -63,8 +63,11 @@ class MaskedCall:
 
     @property
     def is_hidden_by_sender(self) -> bool:
-        """Whether the sender has hidden arguments with ``argsrepr`` or ``kwargsrepr``."""
-        return any(is_redacted(given, value) for _, value, given in self._parts())
+        """Whether the sender has hidden arguments with ``argsrepr`` or ``kwargsrepr``, also those of a later step."""
+        message = self._message
+        if any(is_redacted(given, value) for _, value, given in self._parts()):
+            return True
+        return _has_hidden_step([message.chain, message.callbacks, message.errbacks, message.chord])
 
     def replacements(self) -> dict[str, str]:
         """Return the texts to show in place of the whole ``args`` and ``kwargs``, for those that have a secret."""
@@ -97,6 +100,18 @@ class MaskedCall:
 
     def _mask(self, text: str) -> str:
         return mask_secrets(text, self.parameters) if self._masks_names else text
+
+
+def _has_hidden_step(linked: list[Any]) -> bool:
+    """Return whether a signature, at any depth of a workflow, has its own text for its arguments."""
+    for each in linked:  # which grows meanwhile
+        if isinstance(each, list | tuple):
+            linked.extend(each)
+        elif isinstance(each, Mapping):
+            if any(each.get(name) is not None for name in REPR_HEADERS):
+                return True
+            linked.extend(each.values())
+    return False
 
 
 def masked_content(

@@ -26,6 +26,7 @@ from celery.exceptions import Ignore, Reject, Retry
 from celery.loaders.base import BaseLoader
 from celery.states import FAILURE, IGNORED, REJECTED, RETRY, SUCCESS
 from celery.utils.saferepr import saferepr
+from celery.utils.threads import get_ident
 from celery.worker import state
 from celery.worker.request import Request as BaseRequest
 from kombu.exceptions import EncodeError, OperationalError
@@ -150,6 +151,7 @@ class FastTracer:
         final_state = None
         started_at = time.monotonic()
         request.on_fast_path = True
+        request.stack_owner = get_ident()
         try:
             if prerun.receivers:
                 prerun.send(sender=task, task_id=message.id, task=task, args=args, kwargs=kwargs)

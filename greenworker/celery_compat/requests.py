@@ -123,6 +123,7 @@ class CeleryRequest(Request):
         "on_fast_path",
         "postponed",
         "revoke_reporter",
+        "stack_owner",
         "start_limits",
         "trace",
     )
@@ -132,6 +133,7 @@ class CeleryRequest(Request):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.announced = self.on_fast_path = self.is_revoke_reported = False
+        self.stack_owner: object = None  # the thread or greenlet that runs it on the fast path
         self.revoke_reporter: Thread | None = None
         self.start_limits: StartLimits | None = None
         self.trace = TraceState()

@@ -7,6 +7,7 @@ extended in the same way.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from typing import Any
 from weakref import WeakSet
@@ -24,9 +25,27 @@ LocalStack: Any = getattr(threads, "_LocalStack", object)  # without it, there i
 
 
 def fast_path_request() -> CeleryRequest | None:
-    """Return the current request if it is on the fast path, or else None."""
+    """Return the current request if it is on the fast path, and Celery's stacks would have it here. Otherwise None.
+
+    Those are local to a thread or greenlet. If a task's threads saw its request, each of them could send a retry.
+    """
     request = CURRENT.get()
-    return request if isinstance(request, CeleryRequest) and request.on_fast_path else None
+    if not (isinstance(request, CeleryRequest) and request.on_fast_path):
+        return None
+    if request.stack_owner == threads.get_ident():
+        return request
+    # A task's coroutines may run in other greenlets here, and in its own thread in Celery.
+    return request if _is_in_coroutine() or request.task.runs_on_asyncio else None
+
+
+def _is_in_coroutine() -> bool:
+    if "asyncio" not in sys.modules:
+        return False
+    try:
+        sys.modules["asyncio"].get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 class VirtualStack(LocalStack):  # type: ignore[misc]

@@ -108,6 +108,7 @@ class DjangoApp(App):
         if self._database is not None:
             self._broker = broker_url_of(self._database)
         settings = _with_default_concurrency(super()._completed(settings))
+        settings = _with_default_prefetch(settings)
         if settings.origin("worker", "queues").is_default:
             queues = self._queues.union(task.queue for task in self.tasks.values() if task.queue)
             settings = replace(settings, worker=replace(settings.worker, queues=tuple(sorted(queues))))
@@ -192,4 +193,14 @@ def _with_default_concurrency(settings: Settings) -> Settings:
         return settings
     worker = replace(settings.worker, concurrency=settings.worker.processes or 1)
     origins = {**settings.origins, ("worker", "concurrency"): DJANGO_DEFAULT}
+    return replace(settings, worker=worker, origins=MappingProxyType(origins))
+
+
+def _with_default_prefetch(settings: Settings) -> Settings:
+    """Let a process with one slot hold only the task that it runs, so that idle workers get the others."""
+    has_one_slot = settings.worker.slots.maximum <= (settings.worker.processes or 1)
+    if not (has_one_slot and settings.origin("worker", "prefetch_multiplier").is_default):
+        return settings
+    worker = replace(settings.worker, prefetch_multiplier=1.0)
+    origins = {**settings.origins, ("worker", "prefetch_multiplier"): DJANGO_DEFAULT}
     return replace(settings, worker=worker, origins=MappingProxyType(origins))

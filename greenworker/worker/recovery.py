@@ -115,7 +115,9 @@ class Recovery:
                         logger.warning("Task %s[%s] is requeued: its process died before it started", name, task_id)
                         self._requeue(delivery, entry)
                     elif state == RETRY_SENT:
-                        logger.warning("Task %s[%s] had sent its retry before its process died", name, task_id)
+                        logger.warning(
+                            "Task %s[%s] had sent its retry or replacement before its process died", name, task_id
+                        )
                         entry.remove()
                     elif state in (BODY_RETURNED, SUCCEEDED):
                         request = self._request(delivery, entry)

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from tests.conformance.test_pools import Run
+from tests.support.celery_compat.either_worker import Run
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 from tests.support.worker import environment, write_ini

@@ -71,6 +71,8 @@ def test_threads_know_the_run_but_have_none_of_the_projects_variables(scene: Sce
             run = None if kind in CELERY_POOLS else result.id
             assert outcome(result) == [{"tenant": None, "run": run}] * 2
         assert outcome(task(scene, "count_sessions").delay()) == 3
+        assert outcome(task(scene, "retry_in_threads").delay()) == "ConnectionError"
+        assert events(scene) == ["run"], "a thread has no request, so it sends no retry"
 
 
 @on("gevent", "child", "green", "celery gevent")

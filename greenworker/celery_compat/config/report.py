@@ -46,8 +46,8 @@ def startup_notes(settings: Settings, celery: Any) -> Iterator[str]:
     """Yield the notes that an operator should see when a worker starts with these merged settings."""
     if settings.origin("task", "acks_late") == CELERY_DEFAULT and _some_ack_early(celery):
         yield (
-            "Tasks are acknowledged when they start (Celery's default), so running tasks are lost if this process "
-            "dies. To have them redelivered, set task_acks_late = True in the project or [task] acks_late = yes"
+            "Tasks are acknowledged when they start (Celery's default) unless they have acks_late, and are then lost "
+            "if this process dies. For those that are safe to run twice, set acks_late = yes in [task PATTERN]"
         )
     per_child = [key for key in ("max_tasks_per_child", "max_memory_per_child") if getattr(settings.worker, key)]
     if per_child and settings.task.isolation == GREEN:

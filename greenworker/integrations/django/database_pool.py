@@ -27,6 +27,7 @@ Invariants:
 
 from __future__ import annotations
 
+import _thread
 import heapq
 import logging
 import math
@@ -544,11 +545,10 @@ class DatabasePool:
             # The two limits differ while the server is full, and then the advice to raise the limit would be wrong.
             if is_stalled and self._limit_with_backoff() == self.limit:
                 self._warn(
-                    "None of the %d database connections was released for %g s, and %d task(s) are waiting. Opening up "
+                    "None of the %d database connections was released for %g s, while tasks were waiting. Opening up "
                     "to %d more in case of a deadlock. %s",
                     self.limit,
                     STALL_TIMEOUT,
-                    self._count_waiting(),
                     self._overflow,
                     self._advice,
                 )
@@ -773,7 +773,8 @@ def time_limits_paused(run: object) -> Iterator[None]:
 
 def warn_from_thread(text: str, *args: object) -> None:
     """Log from another thread, because a handler may be locked by a waiting task or need a connection itself."""
-    threading.Thread(target=logger.warning, args=(text, *args), name="database warning", daemon=True).start()
+    # Not ``Thread.start``, which waits for the thread. The scheduler calls this from the hub, where nothing may wait.
+    _thread.start_new_thread(lambda: logger.warning(text, *args), ())
 
 
 def in_logging_handler() -> bool:

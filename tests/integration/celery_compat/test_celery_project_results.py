@@ -194,7 +194,7 @@ def test_a_task_that_has_sent_its_retry_does_not_fail_with_its_worker(
         assert "lost because" not in shop.output
     if signum == signal.SIGKILL:
         with worker(tmp_path, rabbitmq_url, redis_url, ini) as successor:
-            successor.wait_for_line("had sent its retry before its process died")
+            successor.wait_for_line("had sent its retry or replacement before its process died")
             assert successor.stop() == 0
     assert client(redis_url).get(f"celery-task-meta-{task_id}") is None
     assert count_retries(rabbitmq_url) == 1

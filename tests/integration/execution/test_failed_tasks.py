@@ -136,7 +136,9 @@ def test_failures_and_timeouts_are_kept_and_succeed_when_retried(shop: Shop) -> 
 
 def test_hidden_arguments_are_kept_only_where_keep_failed_is_set(shop: Shop) -> None:
     ids = {name: shop.scene.call(name, "card-4242", argsrepr="(<hidden>,)").id for name in ("green.late", "child.late")}
-    shop.wait_kept(2)
+    sign = shop.scene.client.signature
+    (sign("green.early", ["plain"]) | sign("shop.wrap", ["card-4242"], immutable=True, argsrepr="(<hidden>,)")).delay()
+    shop.wait_kept(3)
     with ExitStack() as stack:
         found = find_failed(shop.scene.client, ["celery"], stack)
         assert {each.details.task for each in found if b"4242" in each.letter.envelope.body} == {"child.late"}
@@ -171,7 +173,7 @@ def test_filters_and_confirmations(shop: Shop, monkeypatch: pytest.MonkeyPatch) 
     (long,) = shop.scene.send("green.early", "x" * 2_000 + "needle")
     shop.wait_kept(1)
     with celery_client(shop.scene.url, None) as celery:
-        other = celery.send_task("green.late", ("password",), argsrepr="(hidden)").id
+        other = celery.send_task("child.late", ("password",), argsrepr="(hidden)").id
     assert [each["arguments"] for each in shop.wait_kept(2)][1] == "(hidden)"
 
     def ids(*words: str) -> list[str]:

@@ -12,6 +12,7 @@ from tests.support.execution.advice import sections_of, switched_on
 from tests.support.integrations.database_tasks import orders
 from tests.support.integrations.django_project import server
 from tests.support.integrations.run_sessions import Project
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 from tests.support.servers.postgres import Postgres
 from tests.support.worker import environment, run
@@ -95,6 +96,20 @@ def test_a_task_that_waits_for_another_from_the_only_slot_gets_a_warning(project
             assert project.outcomes(ids) == [2]
     assert worker.output.count(ONLY_SLOT) == 1
     assert (NOTICE in worker.output) == (flags != "-c 1")
+
+
+@pytest.mark.full
+def test_a_busy_worker_leaves_the_next_task_to_an_idle_one(project: Project) -> None:
+    with project.worker(worker={"shutdown_timeout": "0.1s"}):
+        (long,) = project.send("query_and_sleep", [(600,)])
+        wait_until(lambda: project.scene.waiting("default") == 0, what="the long task has been taken")
+        ids = project.send("query_and_sleep", [(0,)] * 4)
+        second = project.scene.worker(
+            "second", app="our_settings", environ=project.environ, worker={"include": "run_sessions"}
+        )
+        with second:
+            assert project.outcomes(ids) == [None] * 4
+        assert not project.scene.client.AsyncResult(long).ready()
 
 
 @pytest.mark.full

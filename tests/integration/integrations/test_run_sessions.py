@@ -168,6 +168,19 @@ def test_tasks_wait_at_the_bound_and_the_log_says_so(
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("pool", ["gevent", "eventlet"])
+def test_the_warning_about_a_shortage_does_not_stop_the_scheduler(open_project: OpenProject, pool: str) -> None:
+    """The scheduler notices the shortage in a callback of the hub, where nothing may wait."""
+    project = open_project("celery", {})
+    with project.worker(f"-P {pool} -c 100 --worker-database-connections 10") as worker:
+        project.outcomes(project.send("query_and_sleep", [(0.1,)] * 6))  # so that the scheduler holds the next ones
+        ids = project.send("query_and_sleep", [(2.5,)] * 50)
+        assert project.outcomes(ids) == [None] * len(ids)
+        worker.wait_for_line(SHORTAGE)
+    assert "Traceback" not in worker.output
+
+
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("kind", "flags", "database", "task", "args"),
     [

@@ -58,6 +58,17 @@ def look_from_threads(name):
     return seen
 
 
+@app.task(name="runs.retry_in_threads", bind=True, max_retries=2)
+def retry_in_threads(self):
+    note(event="run")
+
+    def call(_):
+        raise self.retry(exc=ConnectionError(), countdown=0)
+
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(call, range(3)))
+
+
 @app.task(name="runs.count_sessions")
 def count_sessions():
     """Flask-SQLAlchemy has a Session for each application context, and each thread is to push its own."""

@@ -274,5 +274,5 @@ def test_postrun_signal_is_sent_if_hook_raises(project: Project) -> None:
     refused = project.app.task(base=Refuses, name="eager.refused")(lambda: None)
     told: list[Any] = []
     with telling(signals, told), pytest.raises(LookupError):
-        refused.apply()
-    assert [name for name, *_ in told] == ["task_prerun", "task_postrun"]
+        refused.apply(throw=True)
+    assert [name for name, *_ in told] == ["task_prerun", "task_failure", "task_postrun"]

@@ -31,6 +31,7 @@ SETUP = {
 }
 GROW = {"concurrency": 100, "children": 8}
 WAITING = {
+    "acks_late": True,
     "isolation": "process",
     "in_children": True,
     "is_in_children_by_default": True,

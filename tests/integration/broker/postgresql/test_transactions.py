@@ -9,11 +9,8 @@ import sys
 from contextlib import closing
 
 import psycopg
-import psycopg2
 import pytest
-import sqlalchemy
 from celery import Celery
-from psycopg.rows import dict_row
 
 from greenworker import App, in_transaction
 from greenworker.errors import AppError
@@ -24,16 +21,9 @@ from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import waiting_on
 from tests.support.servers.postgres import query
+from tests.support.servers.postgres_drivers import DRIVERS
 from tests.support.tiers import quick_only
 from tests.support.worker import Worker, environment
-
-DRIVERS = {
-    "psycopg": lambda url: psycopg.connect(url, row_factory=dict_row),
-    "psycopg2": psycopg2.connect,
-    "sqlalchemy": lambda url: sqlalchemy.create_engine(
-        url.replace("://", "+psycopg://"), poolclass=sqlalchemy.NullPool
-    ).raw_connection(),
-}
 
 
 @pytest.fixture

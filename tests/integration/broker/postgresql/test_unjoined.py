@@ -8,8 +8,8 @@ from celery import Celery
 
 from greenworker import App, chain, group, in_transaction
 from greenworker.errors import AppError
-from tests.integration.broker.postgresql.test_transactions import DRIVERS
 from tests.support.polling import wait_until
+from tests.support.servers.postgres_drivers import DRIVERS
 
 
 @pytest.fixture

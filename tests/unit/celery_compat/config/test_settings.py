@@ -321,7 +321,7 @@ def test_startup_notes_report_implicit_defaults_and_ignored_settings() -> None:
     app = project(worker_pool="eventlet", worker_pool_restarts=True, worker_lost_wait=10.0)
     app.task(name="proj.add", shared=False)(work)
     early, idle = startup_notes(merged(app), app)
-    assert early.startswith("Tasks are acknowledged when they start") and "task_acks_late = True" in early
+    assert early.startswith("Tasks are acknowledged when they start") and "acks_late = yes in [task PATTERN]" in early
     assert merged(app).worker.pool == "eventlet"
     assert idle.startswith("These Celery settings have no effect: worker_pool_restarts (")
     [vain] = startup_notes(

@@ -138,13 +138,14 @@ def test_hook_exception_is_logged_without_changing_outcome(
     task = bench.task(lambda: "value")
 
     def fail(name: str) -> None:
-        raise error
+        if name != "before_start":  # whose exception is the task's: see test_requests_of_tasks
+            raise error
 
     task.then = fail
     assert bench.execute(task_id="id-7") == Succeeded("value")
     assert task.names == ["before_start", "on_success", "after_return"]
     assert [record.getMessage() for record in caplog.records] == [
-        f"Task tests.hooked[id-7]: its hook {name} failed" for name in task.names
+        f"Task tests.hooked[id-7]: its hook {name} failed" for name in task.names[1:]
     ]
     assert all(record.levelno == logging.ERROR and record.exc_info for record in caplog.records)
 
