@@ -30,10 +30,10 @@ def sent(run: Run) -> list[str]:
 
 @pytest.mark.parametrize("command", WORKERS)
 def test_a_project_finds_celery_in_the_programs_name_and_each_startup_signal_comes_once(run: Run, command: str) -> None:
-    with run.worker(command, "-c", "2", settings={"worker_pool": "gevent"}) as process:
+    flags = ["-P", "gevent"] if command == "celery" else []  # Celery patches only for the flag
+    with run.worker(command, "-c", "2", *flags, settings={"worker_pool": "gevent"}):
         assert run.outcome("only_in_a_worker") == "ran"
         assert sent(run) == ["celeryd_init", "worker_init", "celeryd_after_setup", "worker_ready"]
-        process.kill()  # Celery does not patch for that setting, and then cannot stop
 
 
 @FULL

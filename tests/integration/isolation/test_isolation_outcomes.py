@@ -43,8 +43,5 @@ def test_an_ignored_value_need_not_unpickle(scene: Scene) -> None:
 
 @pytest.mark.parametrize("scene", ["project"], indirect=True)
 @pytest.mark.parametrize("how", ["cannot be pickled", "cannot be unpickled"])
-def test_an_unreadable_report_is_logged_and_fails_its_task(scene: Scene, how: str) -> None:
-    failed = scene.call("retries_with_header", how, link_error=scene.client.signature("tests.errback"))
-    assert "cannot be passed between processes" in str(failed.get(timeout=20, propagate=False))
-    assert scene.wait_notes(1, failed)[0]["event"] == "errback"
-    scene.workers[0].wait_for_line(f"{failed.id}] failed: its message or outcome cannot be passed")
+def test_a_retrys_headers_need_not_reach_the_worker_because_the_child_sends_it(scene: Scene, how: str) -> None:
+    assert scene.run("retries_with_header", how) == "text"

@@ -65,6 +65,8 @@ def returns():
 
 @app.task(name="tests.retries_with_header", bind=True)
 def retries_with_header(self, how):
+    if self.request.retries:
+        return self.request.headers["mine"]
     header = child_only(str)("text")
     if how == "cannot be pickled":
         header.lock = threading.Lock()
