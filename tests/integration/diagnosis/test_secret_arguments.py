@@ -60,7 +60,7 @@ def test_no_command_or_view_shows_a_secret(open_scene, capsys, kind, isolation):
     scene = open_scene("redis", results="redis")
     shop = Shop(scene, kind)
     (scene.folder / "shop.py").write_text(load_program("diagnosis/logins"))
-    shop.start(task={"history": "1h", "isolation": isolation})
+    shop.start(task={"history": "1h", "keep_failed": "1h", "isolation": isolation})  # which keeps hidden arguments
     secrets = ["s3cret-word", "https://ann:s3cret-url@example.org/", "s3cret-card"]
     call = {"kwargs": {"card": secrets[2]}, "kwargsrepr": "<hidden>"}
     ids = [scene.celery.send_task("shop.charge", (how, *secrets[:2]), **call).id for how in ("retry", "fail")]
