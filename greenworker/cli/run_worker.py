@@ -18,6 +18,7 @@ from greenworker.app.app import App
 from greenworker.app.remote.purge import Purge
 from greenworker.app.task_sections import has_history
 from greenworker.base import patterns
+from greenworker.base.last_steps import last_steps
 from greenworker.base.units import format_duration
 from greenworker.broker.delivery import QueueSpec
 from greenworker.celery_compat.import_hook import replace_build_tracer
@@ -130,6 +131,7 @@ def run(namespace: argparse.Namespace) -> int:
     if invocation.is_preflight:
         _run_preflight(namespace, _own_settings(settings, namespace))
         return EXIT_OK
+    last_steps.reserve()
     try:
         return _run_node(namespace, settings, invocation, None)
     except Forked as forked:
@@ -147,6 +149,7 @@ def _run_fork(
     from greenworker.worker.process.template import ForkExit  # lazy: a single process needs no template
 
     fork_exit = ForkExit()
+    last_steps.reserve()  # again, because a fork drops the template's exit handlers
     for each in os.environ, invocation.environ:
         each.pop(HANDOVER_VARIABLE, None)
         each.pop(STARTED_VARIABLE, None)
