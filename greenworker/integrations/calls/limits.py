@@ -12,20 +12,37 @@ from __future__ import annotations
 
 import queue
 from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from importlib import import_module
 from typing import Any
 
 from greenworker.broker.limits.calls.gate import CallGate, Turn
+from greenworker.green.patching import call_when_imported
 from greenworker.integrations.calls.aiohttp import session_host
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 from greenworker.integrations.calls.http_client import connection_host
 from greenworker.integrations.calls.observer import CallTiming, guarded, host_name
-from greenworker.integrations.calls.reading import AiohttpReading, follow_file, follow_stream
+from greenworker.integrations.calls.reading import AiohttpReading, follow_file, follow_future, follow_stream
 from greenworker.integrations.calls.smtp import mail_server
 
 FIRST_ERROR = 400  # of the HTTP statuses
 TURN = "_greenworker_turn"  # an attribute of a connection or a response
 SERVER = "_greenworker_limited_server"  # of an SMTP connection, like the next
 HAS_SENT = "_greenworker_has_sent"
+# They call through compiled code, or have their own implementation of their protocol.
+UNLIMITED_CLIENTS = (
+    "aiosmtplib",
+    "curl_cffi",
+    "geventhttpclient",
+    "grpc",
+    "grpclib",
+    "primp",
+    "pycurl",
+    "tornado.httpclient",
+    "twisted.web.client",
+)
 
 
 class Limits:
@@ -33,6 +50,12 @@ class Limits:
 
     gate: CallGate | None = None
     admitted: set[int] = set()  # noqa: RUF012 - the ids of httpx's requests that have their turn
+
+
+def watch_unlimited_clients(gate: CallGate) -> None:
+    """Have the worker warn of each client that has no hooks, once it is imported."""
+    for module in UNLIMITED_CLIENTS:
+        call_when_imported(module, partial(gate.report_unlimited, module))
 
 
 def _wait(host: str | None, *, counts_as_running: bool = True) -> Turn | None:
@@ -116,11 +139,15 @@ def _getresponse(original: Method, connection: Any, /, *args: Any, **kwargs: Any
     return response
 
 
-def _get_conn(original: Method, pool: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _pool_host(pool: Any) -> str | None:
+    """Return None for the pool of a proxy that forwards requests, since only they have the host."""
     is_forwarded = pool.proxy is not None and (pool.host, pool.port) == (pool.proxy.host, pool.proxy.port)
+    return None if is_forwarded else host_name(pool.host, pool.port, pool.scheme)
+
+
+def _get_conn(original: Method, pool: Any, /, *args: Any, **kwargs: Any) -> Any:
     try:
-        # Through a proxy, only the request has the host.
-        turn = None if is_forwarded else _wait(host_name(pool.host, pool.port, pool.scheme))
+        turn = _wait(_pool_host(pool))
     except BaseException:
         _make_room(pool)
         raise
@@ -135,6 +162,8 @@ def _get_conn(original: Method, pool: Any, /, *args: Any, **kwargs: Any) -> Any:
 
 def _make_room(pool: Any) -> None:
     """urllib3 refills its pool after an interrupted wait, although nothing was taken, and fails if that is full."""
+    if hasattr(pool, "get_response"):  # urllib3-future has no such queue
+        return
     with suppress(queue.Empty):
         if pool.pool is not None and (connection := pool.pool.get(block=False)) is not None:
             connection.close()
@@ -150,8 +179,77 @@ def install_http_client() -> None:
     )
 
 
-def install_urllib3() -> None:
-    install_hooks("urllib3.connectionpool", MethodHook("HTTPConnectionPool", "_get_conn", _get_conn))
+def install_urllib3(package: str = "urllib3") -> None:
+    pools = f"{package}.connectionpool"
+    hooks = [MethodHook("HTTPConnectionPool", "_get_conn", _get_conn)]
+    if hasattr(import_module(pools), "ResponsePromise"):  # urllib3-future, which niquests installs in urllib3's place
+        hooks.append(MethodHook("HTTPConnectionPool", "_make_request", _make_request, REQUEST_PARAMETERS))
+        install_hooks(
+            import_module(f"{package}._async.connectionpool").__name__,
+            MethodHook("AsyncHTTPConnectionPool", "_get_conn", _get_async_conn),
+            MethodHook("AsyncHTTPConnectionPool", "_make_request", _make_async_request, REQUEST_PARAMETERS),
+        )
+    install_hooks(pools, *hooks)
+
+
+def install_urllib3_future() -> None:
+    install_urllib3("urllib3_future")
+
+
+# --- urllib3-future, whose connections are not those of http.client. With HTTP/2, each carries several calls at once
+
+REQUEST_PARAMETERS = ("conn", "method", "url")
+
+
+def _make_request(original: Method, pool: Any, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
+    turn = _take(connection)
+    if turn is None or turn.has_ended:
+        turn = _wait(_connection_host(connection, *args, **kwargs))
+    try:
+        response = original(pool, connection, *args, **kwargs)
+    except BaseException:
+        _end(turn)
+        raise
+    _follow_future_response(response, turn)
+    return response
+
+
+async def _get_async_conn(original: Method, pool: Any, /, *args: Any, **kwargs: Any) -> Any:
+    turn = await _wait_async(_pool_host(pool))
+    try:
+        connection = await original(pool, *args, **kwargs)
+    except BaseException:
+        _end(turn)
+        raise
+    _give(connection, turn)
+    return connection
+
+
+async def _make_async_request(original: Method, pool: Any, connection: Any, /, *args: Any, **kwargs: Any) -> Any:
+    turn = _take(connection)
+    if turn is None or turn.has_ended:
+        turn = await _wait_async(_connection_host(connection, *args, **kwargs))
+    try:
+        response = await original(pool, connection, *args, **kwargs)
+    except BaseException:
+        _end(turn)
+        raise
+    _follow_future_response(response, turn)
+    return response
+
+
+def _follow_future_response(response: Any, turn: Turn | None) -> None:
+    if turn is None:
+        return
+    is_promise = not hasattr(response, "status")
+    if is_promise:  # its answer is fetched only when the task asks for it, perhaps after any number of other calls
+        turn.end()
+        assert Limits.gate is not None
+        Limits.gate.report_unlimited("niquests with multiplexed=True")
+    elif response._fp.closed or response.status >= FIRST_ERROR:
+        turn.end()
+    else:
+        follow_future(response, turn)
 
 
 # --- httpx
@@ -207,29 +305,74 @@ def install_httpx2() -> None:
     install_httpx("httpx2")
 
 
-# --- aiohttp
+# --- aiohttp: the session waits for the first attempt, before its timeout starts. The connector waits for each further
+# one, which is a redirect or a middleware's retry
 
+
+@dataclass(slots=True)
+class _FirstAttempt:
+    """``turn`` is None once an attempt has taken it."""
+
+    host: str | None = None
+    turn: Turn | None = None
+
+
+_FIRST_ATTEMPT: ContextVar[_FirstAttempt | None] = ContextVar("first_attempt", default=None)
+_CONNECTED: ContextVar[Turn | None] = ContextVar("connected_turn", default=None)  # until its response begins
 
 _session_host = guarded(session_host)
 
 
 async def _session_request(original: Method, /, *args: Any, **kwargs: Any) -> Any:
-    turn = await _wait_async(_session_host(*args, **kwargs))
+    host = _session_host(*args, **kwargs)
+    first = _FirstAttempt(host, await _wait_async(host))
+    outer = _FIRST_ATTEMPT.get()  # a middleware may make a request of its own
     try:
-        response = await original(*args, **kwargs)
+        _FIRST_ATTEMPT.set(first)
+        return await original(*args, **kwargs)
+    finally:
+        _FIRST_ATTEMPT.set(outer)
+        _end(first.turn)
+
+
+async def _connect(original: Method, connector: Any, /, req: Any, *args: Any, **kwargs: Any) -> Any:
+    host = host_name(req.url.raw_host or "", req.url.port, req.url.scheme)
+    first = _FIRST_ATTEMPT.get() or _FirstAttempt()
+    turn = first.turn
+    first.turn = None
+    if turn is None or turn.has_ended or host != first.host:
+        _end(turn)
+        turn = await _wait_async(host)
+    try:
+        _CONNECTED.set(None)  # a proxy's answer to CONNECT is a response too
+        connection = await original(connector, req, *args, **kwargs)
     except BaseException:
         _end(turn)
         raise
-    if turn is None or response.connection is None or response.status >= FIRST_ERROR:
+    if turn is not None:
+        connection.add_callback(turn.end)
+        _CONNECTED.set(turn)
+    return connection
+
+
+async def _start_response(original: Method, response: Any, /, *args: Any, **kwargs: Any) -> Any:
+    turn = _CONNECTED.get()
+    _CONNECTED.set(None)
+    result = await original(response, *args, **kwargs)  # after an error, aiohttp closes the connection
+    if turn is None or response.status >= FIRST_ERROR:
         _end(turn)
     else:
-        response.connection.add_callback(turn.end)
         turn.note_answer(AiohttpReading(response))
-    return response
+    return result
 
 
 def install_aiohttp() -> None:
-    install_hooks("aiohttp", MethodHook("ClientSession", "_request", _session_request, ("method", "str_or_url")))
+    install_hooks(
+        "aiohttp",
+        MethodHook("ClientSession", "_request", _session_request, ("method", "str_or_url")),
+        MethodHook("BaseConnector", "connect", _connect, ("req",)),
+        MethodHook("ClientResponse", "start", _start_response, ("connection",)),
+    )
 
 
 # --- smtplib: a connection counts as running until it is closed, and each mail counts for the rate

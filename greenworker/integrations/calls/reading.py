@@ -27,6 +27,54 @@ def follow_file(file: Any) -> Reading:
     return reading
 
 
+class _FutureRead:
+    """Wraps the context manager with which urllib3-future surrounds each read. A body closes at its last byte."""
+
+    def __init__(self, make_catcher: Any, body: Any, reading: Reading, turn: Turn) -> None:
+        self._catcher = make_catcher()
+        self._body = body
+        self._reading = reading
+        self._turn = turn
+
+    def __enter__(self) -> Any:
+        self._reading.__enter__()
+        return self._catcher.__enter__()
+
+    def __exit__(self, kind: object, *exc_info: object) -> Any:
+        self._note_end(has_failed=kind is not None)
+        return self._catcher.__exit__(kind, *exc_info)
+
+    async def __aenter__(self) -> Any:
+        self._reading.__enter__()
+        return await self._catcher.__aenter__()
+
+    async def __aexit__(self, kind: object, *exc_info: object) -> Any:
+        self._note_end(has_failed=kind is not None)
+        return await self._catcher.__aexit__(kind, *exc_info)
+
+    def _note_end(self, *, has_failed: bool) -> None:
+        self._reading.__exit__()
+        if has_failed or self._body.closed:
+            self._turn.end()
+
+
+def follow_future(response: Any, turn: Turn) -> None:
+    """Follow a response of urllib3-future."""
+    reading = Reading()
+    body = response._fp
+    close = body.close
+
+    def close_and_end() -> None:
+        try:
+            close()
+        finally:
+            turn.end()
+
+    body.close = close_and_end
+    response._error_catcher = functools.partial(_FutureRead, response._error_catcher, body, reading, turn)
+    turn.note_answer(reading)
+
+
 class AiohttpReading(Reading):
     """aiohttp receives a body by itself, so only what has left its buffer counts as read."""
 

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import pairwise, product
 from typing import Any, NamedTuple
 from uuid import uuid4
 
 import pytest
 
 from greenworker.errors import EXIT_CONFIG
+from tests.support.celery_compat.celery_versions import install, packages
 from tests.support.execution.advice import sections_of, switched_on
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import BROKERS, OpenScene, Scene
 from tests.support.servers.counting import CountingMailServer, CountingServer
-from tests.support.worker import Worker, run
+from tests.support.worker import REPOSITORY, Worker, run
 
 CLIENTS = ["requests", "urllib", "urllib3", "httpx", "httpx2", "httpx-async", "aiohttp", "to_thread"]
 FULL = pytest.mark.full
@@ -27,6 +30,7 @@ class Site(NamedTuple):
     """``two`` and ``other`` take two calls at once, and ``paced`` twenty a second."""
 
     scene: Scene
+    worker: Worker
     pool: str
     two: CountingServer
     other: CountingServer
@@ -34,9 +38,9 @@ class Site(NamedTuple):
     mail: CountingMailServer
 
 
-def worker(scene: Scene, *arguments: str, name: str = "worker", **sections: Any) -> Worker:
+def worker(scene: Scene, *arguments: str, name: str = "worker", environ: Any = None, **sections: Any) -> Worker:
     (scene.folder / "project.py").write_text(load_program("host_limits/project"))
-    environ = {"BROKER": scene.url, "BACKEND": scene.results_url}
+    environ = {"BROKER": scene.url, "BACKEND": scene.results_url, **(environ or {})}
     return scene.worker(name, app="project:app", arguments=arguments, environ=environ, **sections)
 
 
@@ -56,8 +60,8 @@ def site(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
             "task tests.long_*": {"soft_time_limit": "55s"},
             "task tests.brief_*": {"soft_time_limit": "1s"},
         }
-        with worker(scene, "-P", request.param, "-c", "12", "--children", "4", **sections):
-            yield Site(scene, request.param, two, other, paced, mail)
+        with worker(scene, "-P", request.param, "-c", "12", "--children", "4", **sections) as running:
+            yield Site(scene, running, request.param, two, other, paced, mail)
 
 
 @pytest.fixture
@@ -84,6 +88,52 @@ def test_a_rate_spaces_the_calls(site: Site, place: str, tag: str) -> None:
     starts = site.paced.counts.starts[tag]
     assert len(starts) == 21
     assert starts[-1] - starts[0] > 0.7
+
+
+@places
+def test_the_calls_of_errbacks_count(site: Site, place: str, tag: str) -> None:
+    errback = site.scene.celery.signature("tests.errback")
+    for _ in range(4):
+        site.scene.celery.send_task(f"tests.{place}", ["fail", f"{site.two.url}/{tag}/slow/0.4"], link_error=errback)
+    wait_until(lambda: len(site.two.counts.starts[tag]) == 4, 20.0)
+    assert site.two.counts.peaks[tag] <= 2
+
+
+@places
+def test_calls_under_celerys_memoize_count(site: Site, place: str, tag: str) -> None:
+    ids = site.scene.send(place, "memoized", f"{site.two.url}/{tag}/slow/0.4", count=4)
+    assert outcomes(site.scene, ids) == ["ok"] * 4
+    assert site.two.counts.peaks[tag] <= 2
+
+
+@places
+def test_the_calls_of_threads_from_worker_process_init_count(site: Site, place: str, tag: str) -> None:
+    site.scene.run(place, "in_threads_of_no_task", f"{site.two.url}/{tag}/slow/0.2", 6)
+    assert site.two.counts.peaks[tag] == 2
+
+
+@places
+def test_each_retry_of_an_aiohttp_middleware_counts_for_the_rate(site: Site, place: str, tag: str) -> None:
+    site.scene.run(place, "with_aiohttp", f"{site.paced.url}/{tag}/fail/0", 11)
+    starts = site.paced.counts.starts[tag]
+    assert len(starts) == 11
+    assert starts[-1] - starts[0] > 0.3
+
+
+@places
+def test_a_redirect_of_aiohttp_counts_for_its_own_host(site: Site, place: str, tag: str) -> None:
+    url = f"{site.paced.url}/{tag}/redirect/0?{site.two.url}/{tag}/stream/0.4"
+    assert site.scene.run(place, "in_parallel", "aiohttp", url, 4) == ["ok"] * 4
+    assert site.two.counts.peaks[tag] == 2
+
+
+def test_the_worker_warns_once_of_a_client_that_it_cannot_limit(site: Site, tag: str) -> None:
+    assert "cannot limit" not in site.worker.output
+    outcomes(site.scene, site.scene.send("child", "load", "tornado.httpclient", count=4))
+    site.worker.wait_for_line("has loaded tornado.httpclient, whose calls .* cannot limit")
+    site.scene.run("green", "load", "tornado.httpclient")
+    site.scene.run("green", "get", "requests", f"{site.two.url}/{tag}/slow/0.1")  # the arbiter has seen all by then
+    assert site.worker.output.count("cannot limit") == 1
 
 
 @places
@@ -142,7 +192,9 @@ def test_streaming_runs_that_wait_for_the_lock_of_a_waiting_call_go_on_in_the_en
 @places
 @pytest.mark.parametrize("client", ["requests", "httpx"])
 def test_a_run_may_open_more_streams_than_the_limit_before_it_reads(site: Site, place: str, client: str, tag) -> None:
-    assert site.scene.run(place, "open_all_first", client, f"{site.two.url}/{tag}/stream/0.1", 5) == ["ok"] * 5
+    assert site.scene.run(place, "open_all_first", client, f"{site.two.url}/{tag}/stream/0.1", 14) == ["ok"] * 14
+    starts = site.two.counts.starts[tag]
+    assert starts[-1] - starts[0] < 10.0, "each further stream has waited as long as the first"
 
 
 @FULL
@@ -226,6 +278,101 @@ def test_two_workers_share_a_limit_and_a_dead_ones_calls_stop_counting(open_scen
             wait_until(lambda: server.counts.running["killed"] == 6, 30.0)
             first.kill()
             assert scene.call("green", "embed", url, 6, queue="b").get(timeout=15) is None
+
+
+@FULL
+@pytest.mark.parametrize("broker", BROKERS)
+def test_nested_calls_exceed_a_clusters_limit_only_to_end_a_deadlock(open_scene: OpenScene, broker, tag: str) -> None:
+    scene = open_scene(broker, results="redis")
+    with CountingServer() as left, CountingServer() as right:
+        limit = {f"host {each.host}": {"max_running": 2, "running_scope": "cluster"} for each in (left, right)}
+        first, second = (worker(scene, "-P", "gevent", "-c", "4", "-Q", name, name=name, **limit) for name in "ab")
+        with first, second:
+            busy = scene.call("green", "embed", f"{right.url}/{tag}/slow/2", 2, queue="a")
+            wait_until(lambda: right.counts.running[tag] == 2, 30.0)
+            nested = scene.call("child", "copy", f"{left.url}/source/stream/0", f"{right.url}/{tag}/slow/0", queue="b")
+            assert (nested.get(timeout=30), busy.get(timeout=30)) == (["ok", "ok"], None)
+            assert right.counts.peaks[tag] == 2
+
+            # Each worker has all the places of one host, and needs one of the other.
+            urls = [f"{server.url}/crossed/stream/0.1" for server in (left, right)]
+            ids = scene.send("green", "copy", *urls, "late", count=2, queue="a")
+            ids += scene.send("green", "copy", *reversed(urls), "late", count=2, queue="b")
+            assert outcomes(scene, ids) == [["ok", "ok"]] * 4
+            assert "exceeds max_running" in first.output + second.output
+            assert "without a read" not in first.output + second.output
+
+
+@FULL
+@pytest.mark.parametrize("flags", ["-P gevent", "-P eventlet", "-P threads", "-P gevent --processes 2"])
+def test_a_warm_stop_goes_on_admitting_calls_within_the_limit(open_scene: OpenScene, flags: str, tag: str) -> None:
+    scene = open_scene("redis", results="redis")
+    with CountingServer() as server:
+        limit = {f"host {server.host}": {"max_running": 3, "running_scope": "cluster"}}
+        environ = {"GOODBYE_URL": f"{server.url}/goodbye/slow/0"}
+        with worker(scene, *flags.split(), "-c", "2", environ=environ, **limit) as running:
+            scene.run("green", "leave_calling", f"{server.url}/{tag}/slow/0.5", 24)
+            assert running.stop() == 0
+        assert (server.counts.peaks[tag], len(server.counts.starts[tag])) == (3, 24)
+        assert len(server.counts.starts["goodbye"]) >= 2, "the calls of the shutdown and exit handlers"
+        assert "Traceback" not in running.output
+        with worker(scene, "-P", "gevent", "-c", "2", **limit):  # all permits are back
+            scene.run("green", "embed", f"{server.url}/next/slow/1", 3)
+        assert server.counts.peaks["next"] == 3
+
+
+@FULL
+def test_a_cold_stop_fails_the_calls_that_wait(open_scene: OpenScene, tag: str) -> None:
+    scene = open_scene("redis", results="redis")
+    with CountingServer() as server:
+        with worker(scene, "-P", "gevent", "-c", "2", **{f"host {server.host}": {"max_running": 3}}) as running:
+            scene.send("green", "in_parallel", "urllib", f"{server.url}/{tag}/slow/2", 60)
+            wait_until(lambda: server.counts.running[tag] == 3, 30.0)
+            running.stop(signal.SIGQUIT)
+        wait_until(lambda: not server.counts.running[tag])
+        assert server.counts.peaks[tag] == 3
+        assert len(server.counts.starts[tag]) < 10
+
+
+@pytest.mark.packages
+@pytest.mark.timeout(400)
+def test_the_calls_of_niquests_and_of_its_urllib3_count(open_scene: OpenScene) -> None:
+    scene = open_scene("redis", results="redis")
+    folder = install("niquests", ["niquests"], 300.0)
+    beside = scene.folder / "beside"  # here urllib3-future does not take the place of urllib3
+    beside.mkdir()
+    for each in folder.iterdir():
+        if each.name != "urllib3":
+            (beside / each.name).symlink_to(each)
+    in_place = scene.folder / "in_place"
+    in_place.mkdir()
+    (in_place / "urllib3").symlink_to(folder / "urllib3_future")
+    for path in [beside], [in_place, beside]:
+        environ = {"PYTHONPATH": os.pathsep.join(map(str, [*path, REPOSITORY]))}
+        with CountingServer() as server:
+            limit = {f"host {server.host}": {"max_running": 2}}
+            with worker(scene, "-P", "gevent", "-c", "2", environ=environ, **limit):
+                is_future = int(scene.run("green", "describe", "urllib3").split(".")[2]) >= 900
+                assert is_future == (in_place in path)
+                for place, client in product(("green", "child"), ("requests", "niquests", "niquests-async")):
+                    tag = f"{place}-{client}"
+                    url = f"{server.url}/{tag}/stream/0.2"
+                    assert scene.call(place, "in_parallel", client, url, 8).get(timeout=20) == ["ok"] * 8
+                    assert server.counts.peaks[tag] == 2, tag
+
+
+@pytest.mark.packages
+@pytest.mark.parametrize("flags", ["--isolation process", "-P gevent"])
+def test_the_calls_of_a_batch_count(open_scene: OpenScene, flags: str, tag: str) -> None:
+    scene = open_scene("redis", results="redis")
+    folders = install("celery-batches", ["--no-deps", "celery-batches==0.11"]), packages("5.6"), REPOSITORY
+    environ = {"PYTHONPATH": os.pathsep.join(map(str, folders))}
+    with CountingServer() as server:
+        limit = {f"host {server.host}": {"max_running": 2}}
+        with worker(scene, *flags.split(), "-c", "2", environ=environ, **limit):
+            scene.send("batch", f"{server.url}/{tag}/slow/0.3", count=2)
+            wait_until(lambda: len(server.counts.starts[tag]) == 6, 30.0)
+        assert server.counts.peaks[tag] == 2
 
 
 @FULL

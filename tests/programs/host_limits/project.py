@@ -1,8 +1,10 @@
 """A Celery project whose tasks call a function of this module, in the worker's own process or in a child."""
 
 import asyncio
-import importlib
+import atexit
+import importlib.util
 import os
+import queue
 import signal
 import smtplib
 import threading
@@ -10,17 +12,20 @@ import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from multiprocessing.pool import ThreadPool
 
 import aiohttp
 import httpx
 import requests
 import urllib3
-from celery import Celery
+from celery import Celery, signals
+from celery.utils.functional import memoize
 
 app = Celery("project", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 EXECUTOR = ThreadPoolExecutor(2)
 LOCK = threading.Lock()
 KEPT = []
+JOBS = queue.Queue()
 
 
 def call(name, *args):
@@ -32,11 +37,41 @@ for prefix in "tests.", "tests.brief_", "tests.long_":
     app.task(name=f"{prefix}child", isolation="process")(call)
 
 
+@app.task(name="tests.errback")
+def errback(request, exc, traceback):
+    get("requests", request.args[-1])
+
+
+if importlib.util.find_spec("celery_batches"):
+
+    @app.task(name="tests.batch", base=importlib.import_module("celery_batches").Batches, flush_every=2)
+    def batch(calls):
+        in_parallel("requests", calls[0].args[0], 6)
+
+
+@signals.worker_ready.connect  # a pool of threads has no worker_process_init
+@signals.worker_process_init.connect
+def make_pool(**kwargs):
+    pool = ThreadPool(6)
+    KEPT.append(pool)
+    for _ in range(6):
+        pool.apply_async(serve_jobs)
+
+
+def say_goodbye(**kwargs):
+    if url := os.environ.get("GOODBYE_URL"):
+        get("requests", url)
+
+
+signals.worker_shutdown.connect(say_goodbye)
+atexit.register(say_goodbye)
+
+
 def get(client, url, timeout=20):
     match client:
         case "requests":
             return requests.get(url, timeout=timeout).text
-        case "httpx" | "httpx2":
+        case "httpx" | "httpx2" | "niquests":
             return importlib.import_module(client).get(url, timeout=timeout).text
         case "urllib3":
             return urllib3.PoolManager().request("GET", url, timeout=urllib3.Timeout(total=timeout)).data.decode()
@@ -50,6 +85,9 @@ async def get_async(client, url, timeout):
     if client == "aiohttp":
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(timeout)) as session, session.get(url) as got:
             return await got.text()
+    if client == "niquests-async":
+        async with importlib.import_module("niquests").AsyncSession() as session:
+            return (await session.get(url, timeout=timeout)).text
     async with httpx.AsyncClient(timeout=timeout, verify=False) as session:
         return (await session.get(url)).text
 
@@ -58,7 +96,7 @@ def in_parallel(client, url, count, timeout=20):
     async def gather():
         return await asyncio.gather(*(get_async(client, url, timeout) for _ in range(count)))
 
-    if client in ("aiohttp", "httpx-async", "to_thread"):
+    if client in ("aiohttp", "httpx-async", "niquests-async", "to_thread"):
         return asyncio.run(gather())
     with ThreadPoolExecutor(count) as threads:
         return list(threads.map(partial(get, client, timeout=timeout), [url] * count))
@@ -71,11 +109,53 @@ def embed(url, count):
             response.raise_for_status()
 
 
+def fail(url):
+    raise ValueError(url)
+
+
+def memoized(url):
+    return memoize()(get)("requests", url)
+
+
+def in_threads_of_no_task(url, count):
+    """Hand the calls to threads that know nothing of this task, as those of an exporter do."""
+    for _ in range(count):
+        JOBS.put(url)
+    JOBS.join()
+
+
+def serve_jobs():
+    while url := JOBS.get():
+        get("requests", url)
+        JOBS.task_done()
+
+
+def with_aiohttp(url, attempts):
+    async def retry(request, handler):
+        for _ in range(attempts - 1):
+            await handler(request)
+        return await handler(request)
+
+    async def fetch():
+        async with aiohttp.ClientSession(middlewares=[retry]) as session, session.get(url) as response:
+            return await response.text()
+
+    return asyncio.run(fetch())
+
+
+def load(module):
+    importlib.import_module(module)
+
+
+def describe(module):
+    return importlib.import_module(module).__version__
+
+
 def copy(source, target, how="itself"):
     """Call ``target`` while the response of ``source`` is open."""
     with requests.get(source, stream=True, timeout=20) as response:
-        time.sleep(0.3)  # until the other runs have theirs open
-        if how == "itself":
+        time.sleep(1.5 if how == "late" else 0.3)  # until the other runs have theirs open
+        if how in ("itself", "late"):
             answers = [get("httpx", target)]
         elif how == "new threads":
             answers = in_parallel("requests", target, 6)

@@ -5,12 +5,14 @@ Rule: one thread has all the state, so a time limit in a task cannot leave it ha
 
 from __future__ import annotations
 
-import logging
+import heapq
+import itertools
+import math
 import posix
 import socket
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -18,14 +20,14 @@ from typing import Any
 from greenworker.base.readable import wait_readable
 from greenworker.base.threads import LoopThread
 from greenworker.broker.limits.calls.backlog import CallBacklog
-from greenworker.broker.limits.calls.gate import ASK, UNREAD, CallGate
+from greenworker.broker.limits.calls.gate import ASK, UNLIMITED, UNREAD, CallGate, warn_from_thread
 from greenworker.broker.limits.calls.line import Call, Line
 from greenworker.broker.limits.calls.link import ChildLink
 from greenworker.broker.limits.calls.rules import HostLimit, HostRules
-from greenworker.broker.limits.calls.unread import POLL_INTERVAL
+from greenworker.broker.limits.calls.store_requests import StoreRequests
+from greenworker.broker.limits.calls.unread import POLL_INTERVAL, RUN_ENDED
 from greenworker.broker.limits.calls.waits import HostWaits
-
-logger = logging.getLogger(__name__)
+from greenworker.broker.limits.client import LimitClient
 
 # All in seconds
 RESEND_DELAY = 0.05
@@ -39,10 +41,17 @@ type MakeLine = Callable[[HostLimit, Callable[[Job], None]], Line]
 class Arbiter:
     """``gate`` is for the calls of this process. Any thread may call the public methods."""
 
-    def __init__(self, rules: HostRules, make_line: MakeLine, in_hub: Callable[[Callable[[], Any]], Any]) -> None:
+    def __init__(
+        self,
+        rules: HostRules,
+        make_line: MakeLine,
+        in_hub: Callable[[Callable[[], Any]], Any],
+        client: LimitClient | None,
+    ) -> None:
         self.gate = CallGate(rules, lambda message: self._post(partial(self._on_message, None, message)), in_hub)
         self.waits = HostWaits()
         self.backlog = CallBacklog()
+        self.requests = None if client is None else StoreRequests(client, self._post)  # for the lines
         self._rules = rules
         self._make_line = make_line
         self._thread = LoopThread("host-limits", self._serve)
@@ -50,10 +59,14 @@ class Arbiter:
         self._is_woken = False
         self._lines: dict[str, Line] = {}
         self._changed: set[Line] = set()
-        self._timed: set[Line] = set()  # those with a ``due_at``
+        self._timers = LineTimers()
         self._calls: dict[ChildLink | None, dict[int, Call]] = {None: {}}  # by caller; None is this process
+        self._unread: set[Call] = set()
+        self._has_new_unread = False
         self._sweep_at = 0.0
-        self._has_warned = False
+        self._poll_at = 0.0
+        self._send_at = math.inf
+        self._warnings: set[str] = set()  # that have been logged
         self._reader: socket.socket | None = None  # ``start`` opens these two, after the fork server has started
         self._writer: socket.socket | None = None
 
@@ -64,8 +77,8 @@ class Arbiter:
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop counting, and return the permits."""
-        self.gate.open()
+        """Fail the calls that wait, and return the permits."""
+        self.gate.close()
         self._post(self._end_all)
         self._thread.stop(STOP_TIMEOUT)
 
@@ -87,7 +100,7 @@ class Arbiter:
 
     def _serve(self) -> None:
         assert self._reader is not None
-        while self._jobs or not self._thread.stopping:
+        while self._jobs or not self._has_finished():
             for readable in wait_readable([self._reader, *filter(None, self._calls)], self._timeout()):
                 if readable is self._reader:
                     self._reader.recv(4_096)
@@ -98,10 +111,13 @@ class Arbiter:
                 self._jobs.popleft()()
             self._advance(time.monotonic())
 
+    def _has_finished(self) -> bool:
+        return self._thread.stopping and (self.requests is None or self.requests.is_settled)
+
     def _timeout(self) -> float:
         if self._jobs:
             return 0.0
-        timeout = min([self._sweep_at, *(line.due_at for line in self._timed)]) - time.monotonic()
+        timeout = min(self._sweep_at, self._poll_at, self._send_at, self._timers.next_at) - time.monotonic()
         has_unsent = any(link.unsent for link in filter(None, self._calls))
         return max(0.0, min(timeout, RESEND_DELAY) if has_unsent else timeout)
 
@@ -128,7 +144,7 @@ class Arbiter:
         calls = self._calls[caller]
         if kind == ASK:
             host, task_name, run_id, enclosing, *flags = details
-            run = (caller, run_id) if run_id else None
+            run = None if run_id == RUN_ENDED else (caller, run_id)
             limit = self._rules.find(host)
             assert limit is not None
             call = Call(caller, number, host, task_name, self._line(limit), run, time.monotonic(), *flags)
@@ -136,34 +152,44 @@ class Arbiter:
             self.waits.on_arrival(host, limit)
             self.backlog.change(task_name, limit, +1)
             self._enqueue(call, [calls[each] for each in enclosing if each in calls])
+        elif kind == UNLIMITED:
+            self._warn_once(
+                f"The project has loaded {details[0]}, whose calls [host PATTERN] cannot limit. If it calls a limited "
+                "host, limit the tasks that use it, in [limit PATTERN]"
+            )
         elif number not in calls:
             return
         elif kind == UNREAD:
-            calls[number].is_unread = True
-            self._sweep_at = 0.0
+            self._unread.add(calls[number])
+            self._has_new_unread = True
         else:
             self._end(calls.pop(number))
 
     def _line(self, limit: HostLimit) -> Line:
         if limit.key not in self._lines:
-
-            def call_soon(job: Job) -> None:
-                self._post(job)
-                self._post(partial(self._changed.add, line))
-
-            line = self._lines[limit.key] = self._make_line(limit, call_soon)
+            self._lines[limit.key] = self._make_line(limit, partial(self._post_for_line, limit.key))
         return self._lines[limit.key]
+
+    def _post_for_line(self, key: str, job: Job) -> None:
+        """This takes the key, because with the line it would make a cycle, and a crawler drops lines by thousands."""
+        self._post(partial(self._run_for_line, key, job))
+
+    def _run_for_line(self, key: str, job: Job) -> None:
+        job()
+        if key in self._lines:  # a rate's reply may come after the last call has given up
+            self._changed.add(self._lines[key])
 
     def _enqueue(self, call: Call, enclosing: Sequence[Call]) -> None:
         for other in enclosing:
             if call.counts_as_running and other not in call.enclosing:
-                call.enclosing.append(other)
+                call.enclosing.add(other)
                 other.nested_waits += 1
                 self._changed.add(other.line)
         call.line.add(call)
         self._changed.add(call.line)
 
     def _end(self, call: Call) -> None:
+        self._unread.discard(call)
         if call.line.remove(call):
             self._end_wait(call, time.monotonic())
         self._changed.add(call.line)
@@ -174,17 +200,21 @@ class Arbiter:
         assert limit is not None
         self.backlog.change(call.task_name, limit, -1)
         while call.enclosing:
-            call.enclosing.pop().nested_waits -= 1
+            other = call.enclosing.pop()
+            other.nested_waits -= 1
+            self._changed.add(other.line)
 
     def _advance(self, now: float) -> None:
+        if now >= self._poll_at:
+            self.gate.report_unread()
+            self._poll_at = now + self.gate.poll_interval
+        if self._unread and (self._has_new_unread or now >= self._sweep_at):
+            self._has_new_unread = False
+            self._nest_in_unread()
         if now >= self._sweep_at:
             self._sweep_at = now + POLL_INTERVAL
-            self.gate.report_unread()
-            self._nest_in_unread()
-            self._lines = {
-                key: line for key, line in self._lines.items() if line in self._changed or not line.is_idle(now)
-            }
-        self._changed.update(line for line in self._timed if line.due_at <= now)
+            self._drop_idle_lines(now)
+        self._changed.update(self._timers.take_due(now))
         while self._changed:
             line = self._changed.pop()
             for call in line.advance(now):
@@ -195,33 +225,64 @@ class Arbiter:
                     call.caller.unsent.append(call.number)
                 else:
                     self.gate.on_granted(call.number)
-            if line.due_at < float("inf"):
-                self._timed.add(line)
-            else:
-                self._timed.discard(line)
+            self._timers.add(line)
+        if self.requests is not None:
+            self._send_at = self.requests.send(now)
         for link in filter(None, self._calls):
             link.flush()
         self.backlog.notify()
 
+    def _drop_idle_lines(self, now: float) -> None:
+        for key in [key for key, line in self._lines.items() if line.is_idle(now) and line not in self._changed]:
+            del self._lines[key]
+
     def _warn_of_excess(self, host: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                "A call to %s exceeds max_running of its section [host], because all running calls have responses "
-                "that their tasks may read only after another call. Read or close each one first, or raise the limit",
-                host,
-            )
+        self._warn_once(
+            "A call to %s exceeds max_running of its section [host], because all running calls have responses "
+            "that their tasks may read only after another call. Read or close each one first, or raise the limit",
+            host,
+        )
+
+    def _warn_once(self, text: str, *args: object) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            warn_from_thread(text, *args)
 
     def _nest_in_unread(self) -> None:
         """See ``line`` for the rule."""
-        unread: dict[Hashable, list[Call]] = defaultdict(list)
-        for line in self._lines.values():
-            for call in line.running:
-                if call.run is not None and call.is_unread:
-                    unread[call.run].append(call)
-                    unread[call.caller].append(call)
-        for line in self._lines.values() if unread else ():
-            for call in line.waiting:
-                owner = call.caller if call.may_serve_any_run else call.run
-                if owner in unread:
+        unread: dict[Hashable, list[Call]] = defaultdict(list)  # by run, and by caller
+        for call in self._unread:
+            if call.run is not None:
+                unread[call.run].append(call)
+                unread[call.caller].append(call)
+        for caller, calls in self._calls.items():
+            for call in calls.values() if caller in unread else ():
+                owner = caller if call.may_serve_any_run else call.run
+                if owner in unread and call not in call.line.running and call.counts_as_running:
                     self._enqueue(call, unread[owner])
+
+
+class LineTimers:
+    """When each line has to advance again. A line may come up earlier than it needs to."""
+
+    def __init__(self) -> None:
+        self._heap: list[tuple[float, int, Line]] = []
+        self._due_at: dict[Line, float] = {}  # its earliest entry
+        self._tie_breaker = itertools.count()
+
+    @property
+    def next_at(self) -> float:
+        return self._heap[0][0] if self._heap else math.inf
+
+    def add(self, line: Line) -> None:
+        """Note the line's ``due_at``."""
+        if line.due_at < self._due_at.get(line, math.inf):
+            self._due_at[line] = line.due_at
+            heapq.heappush(self._heap, (line.due_at, next(self._tie_breaker), line))
+
+    def take_due(self, now: float) -> Iterator[Line]:
+        while self.next_at <= now:
+            due_at, _, line = heapq.heappop(self._heap)
+            if self._due_at.get(line) == due_at:
+                del self._due_at[line]
+                yield line

@@ -5,6 +5,7 @@ Rules:
 * Any thread may call it, and so may a finalizer. It takes no lock, and each step is one operation in C.
 * A time limit may raise between any two steps. Whatever a run then leaves open is closed after that run's end.
 * The calls of a thread that has outlived its run are limited too. Such a call ends by itself, or if it is left unread.
+* No call goes ahead without a grant. Once the arbiter is gone, calls fail.
 """
 
 from __future__ import annotations
@@ -19,12 +20,20 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial, wraps
-from types import FrameType
 from typing import Any
 
 from greenworker.base.current import CurrentRun, current_run
+from greenworker.broker.limits.calls.own import IS_OWN_CALL, own_calls
 from greenworker.broker.limits.calls.rules import HostRules
-from greenworker.broker.limits.calls.unread import ABANDONED_AFTER, OpenResponses, Reading
+from greenworker.broker.limits.calls.unread import (
+    ABANDONED_AFTER,
+    GATHERING_POLL_INTERVAL,
+    NO_RUN,
+    POLL_INTERVAL,
+    RUN_ENDED,
+    OpenResponses,
+    Reading,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -32,10 +41,10 @@ logger = logging.getLogger(__name__)
 ASK = 0  # the host, the task's name, the run's id, the numbers of the enclosing calls, and the two flags of a Call
 UNREAD = 1  # its response is open, and the task is not reading it
 END = 2  # it has ended, or has given up waiting
+UNLIMITED = 3  # it has 0 for the number, and the name of a client whose calls cannot be limited
 type Send = Callable[[tuple[Any, ...]], object]
 
 MAX_ENCLOSING = 8
-OWN_MODULES = ("kombu.", "celery.backends.")  # they reach brokers and result backends, such as SQS and S3
 STARTED_BY = "greenworker_run"  # an attribute of a native thread, like the next
 STARTED_WITHIN = "greenworker_enclosing_calls"
 
@@ -81,18 +90,18 @@ class CallGate:
         self._responses = OpenResponses()
         self._follows_threads = False
         self._has_warned = False
+        self._refuses_tasks = False
+        self._is_closed = False
+        self.spares_others = False  # whether only the calls of tasks concern it
 
     def is_limited(self, host: str) -> bool:
         """Return whether the caller has to wait for its turn at ``host``, which is ``name:port``."""
-        if os.getpid() != self._pid or self._rules.find(host) is None or self._run() is None:
+        if os.getpid() != self._pid or IS_OWN_CALL.get() or self._rules.find(host) is None:
             return False
-        frame: FrameType | None = sys._getframe()
-        while frame is not None and not frame.f_globals.get("__name__", "").startswith(OWN_MODULES):
-            frame = frame.f_back
-        return frame is None
+        return not self.spares_others or self._run() is not None
 
     def wait(self, host: str, *, counts_as_running: bool = True) -> Turn:
-        """Wait for a turn at a host that ``is_limited``."""
+        """Wait for a turn at a host that ``is_limited``. Raise ConnectionAbortedError if the worker ends first."""
         turn = Turn(self, self._next_number())
         message = self._prepare(turn.number, host, counts_as_running)
 
@@ -103,6 +112,7 @@ class CallGate:
 
         try:
             self._in_hub(wait_in_hub)
+            self._check_granted(turn.number, host)
         except BaseException:
             turn.end()
             raise
@@ -115,6 +125,7 @@ class CallGate:
         try:
             self._ask(self._prepare(turn.number, host, True), wake)
             await granted.wait()
+            self._check_granted(turn.number, host)
         except BaseException:
             turn.end()
             raise
@@ -122,12 +133,12 @@ class CallGate:
 
     def _prepare(self, number: int, host: str, counts_as_running: bool) -> tuple[Any, ...]:
         run = self._run()
-        run_id = 0 if run is None or run.ended else id(run)
+        run_id = _id_of(run)
         self._runs[number] = run_id
         self._numbers.setdefault(run_id, set()).add(number)
         enclosing = self._enclosing()
         _ENCLOSING.set((*enclosing, number))
-        may_serve_any_run = not run_id or current_run() is None
+        may_serve_any_run = run_id == RUN_ENDED or current_run() is None
         request = None if run is None else run.subject
         task_name = "" if request is None else request.task.name
         return ASK, number, host, task_name, run_id, enclosing, counts_as_running, may_serve_any_run
@@ -140,12 +151,23 @@ class CallGate:
 
     def _ask(self, message: tuple[Any, ...], wake: Callable[[], object]) -> None:
         self._wakers[message[1]] = wake
-        self._send(message)
-        if not self._pid:  # it has just been opened
-            self.on_granted(message[1])
+        if self._is_refused(message[1]):
+            wake()
+        else:
+            self._send(message)
+
+    def _is_refused(self, number: int) -> bool:
+        return self._is_closed or (self._refuses_tasks and self._runs.get(number) != NO_RUN)
+
+    def _check_granted(self, number: int, host: str) -> None:
+        if self._is_refused(number):
+            raise ConnectionAbortedError(
+                f"The call to {host} was not made, because the worker has stopped before its turn under [host]. "
+                "Let the task wait for its threads, so that a warm shutdown waits for their calls"
+            )
 
     def on_granted(self, number: int) -> None:
-        """Let a call go ahead."""
+        """End the wait of a call."""
         if (wake := self._wakers.pop(number, None)) is not None:
             with suppress(RuntimeError):  # its event loop has been closed
                 wake()
@@ -158,13 +180,23 @@ class CallGate:
         """See Turn."""
         if self.is_open(number):
             self._answered.add(number)
-            self._responses.add(number, reading, time.monotonic())
+            self._responses.add(number, self._runs.get(number, RUN_ENDED), reading, time.monotonic())
+
+    def report_unlimited(self, client: str) -> None:
+        """Have the worker warn once that the calls of a client escape the limits."""
+        if os.getpid() == self._pid:
+            self._send((UNLIMITED, 0, client))
+
+    @property
+    def poll_interval(self) -> float:
+        """The seconds until the next ``report_unread``."""
+        return GATHERING_POLL_INTERVAL if self._responses.gathering_runs else POLL_INTERVAL
 
     def report_unread(self) -> None:
         """Call this regularly, from one thread."""
         now = time.monotonic()
         for number in self._responses.take_unread(now):
-            if self._runs.get(number):
+            if self._runs.get(number, RUN_ENDED) != RUN_ENDED:
                 self._send((UNREAD, number))
             else:
                 self.end(number)
@@ -172,7 +204,7 @@ class CallGate:
             self.end(number)
             if not self._has_warned:
                 self._has_warned = True
-                logger.warning(
+                warn_from_thread(
                     "A response has been open for %g s without a read, so it stops counting for max_running of its "
                     "section [host]. If its task waits for a lock or a connection meanwhile, read or close it first",
                     ABANDONED_AFTER,
@@ -183,7 +215,8 @@ class CallGate:
         run_id = self._runs.get(number)
         if run_id is None or os.getpid() != self._pid:
             return
-        self._send((END, number))
+        if not self._is_closed:
+            self._send((END, number))
         self._runs.pop(number, None)
         self._wakers.pop(number, None)
         self._answered.discard(number)
@@ -199,18 +232,23 @@ class CallGate:
             if number in self._answered and not self._responses.is_being_read(number):
                 self.end(number)
             elif self.is_open(number):
-                self._runs[number] = 0
+                self._runs[number] = RUN_ENDED
                 if number not in self._wakers and number not in self._answered:  # perhaps no thread awaits it
-                    self._responses.add(number, Reading(is_in_read=True), time.monotonic())
+                    self._responses.add(number, RUN_ENDED, Reading(is_in_read=True), time.monotonic())
 
-    def open(self) -> None:
-        """Let all calls go ahead from now on, because the arbiter is gone."""
-        self._pid = 0
-        for number in tuple(self._wakers):
+    def refuse_tasks(self) -> None:
+        """Fail the calls of tasks and of their threads that wait, now or later."""
+        self._refuses_tasks = True
+        for number in filter(self._is_refused, tuple(self._wakers)):
             self.on_granted(number)
 
+    def close(self) -> None:
+        """Fail all calls that wait, now or later, because the arbiter is gone."""
+        self._is_closed = True
+        self.refuse_tasks()
+
     def follow_threads(self) -> None:
-        """Limit the native threads that tasks start. Unlike green ones, they do not inherit their starter's context."""
+        """Note which run starts each native thread. Unlike green ones, they do not inherit their starter's context."""
         self._follows_threads = True
         start = threading.Thread.start
 
@@ -225,6 +263,17 @@ class CallGate:
     def _run(self) -> CurrentRun | None:
         run = current_run()
         return getattr(threading.current_thread(), STARTED_BY, None) if run is None and self._follows_threads else run
+
+
+def warn_from_thread(text: str, *args: object) -> None:
+    """Log a warning without waiting for the log's handlers, one of which may be waiting for its turn at a host."""
+    threading.Thread(target=own_calls(logger.warning), args=(text, *args), daemon=True).start()
+
+
+def _id_of(run: CurrentRun | None) -> int:
+    if run is None:
+        return NO_RUN
+    return RUN_ENDED if run.ended else id(run)
 
 
 def _async_event() -> tuple[Any, Callable[[], object]]:

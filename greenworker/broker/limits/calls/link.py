@@ -14,7 +14,6 @@ from typing import Any
 from greenworker.base.readable import wait_readable
 from greenworker.broker.limits.calls.gate import CallGate
 from greenworker.broker.limits.calls.rules import HostRules
-from greenworker.broker.limits.calls.unread import POLL_INTERVAL
 
 MAX_PACKET_BYTES = 65_536
 MAX_GRANTS = 1_000  # in one packet
@@ -32,13 +31,13 @@ def child_gate(rules: HostRules, descriptor: int) -> CallGate:
     def receive() -> None:
         with suppress(ConnectionError):
             while True:
-                if wait_readable([connection], POLL_INTERVAL):
+                if wait_readable([connection], gate.poll_interval):
                     if not (packet := connection.recv(MAX_PACKET_BYTES)):
                         break
                     for number in json.loads(packet):
                         gate.on_granted(number)
                 gate.report_unread()
-        gate.open()
+        gate.close()
 
     gate = CallGate(rules, send, call)
     threading.Thread(target=receive, name="host-limits", daemon=True).start()

@@ -5,7 +5,6 @@ Rules:
 * A permit passes from one call to the next without the store, but goes back after KEEP_FOR, or when no call waits.
 * Each process that wants more asks every POLL_INTERVAL or so, even one that has just returned a permit. So the busy
   processes get similar shares, and a permit is idle for less than a twentieth of the time.
-* A permit that could not be returned is returned before the next request, so an outage is not followed by its lease.
 """
 
 from __future__ import annotations
@@ -14,17 +13,16 @@ import math
 import random
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future
 from functools import partial
 from uuid import uuid4
 
-from greenworker.broker.limits.client import BATCH, LimitClient
-from greenworker.broker.limits.store import NO_MARK, PermitClaim
+from greenworker.broker.limits.calls.store_requests import Question, StoreRequests
+from greenworker.broker.limits.client import BATCH
+from greenworker.broker.limits.store import ClaimResult, PermitClaim
 
 # All in seconds
 KEEP_FOR = 1.0
 POLL_INTERVAL = 0.04
-RETRY_DELAY = 1.0  # after the store has failed
 LEASE = 1 / 2  # of ``lease_timeout``: after that, the calls of a killed worker stop counting
 
 
@@ -35,18 +33,17 @@ class SharedPermits:
         self,
         name: str,
         count: int,
-        client: LimitClient,
+        requests: StoreRequests,
         now: Callable[[], float],
         on_reply: Callable[[Callable[[], None]], None],
     ) -> None:
         self.is_asking = False
         self._name = name
         self._count = count
-        self._client = client
+        self._requests = requests
         self._now = now
         self._on_reply = on_reply
         self._claims: deque[tuple[PermitClaim, float]] = deque()  # each with the time at which it is due back
-        self._unreturned: list[PermitClaim] = []  # only used in the LimitClient thread
         self._ask_at = 0.0
         self._at_once = BATCH  # the most to ask for
         self._was_refused = False
@@ -77,43 +74,30 @@ class SharedPermits:
             return due_at
         if now < self._ask_at:
             return min(due_at, self._ask_at)
-        self.is_asking = True
-        self._client.call(partial(self._ask, min(missing, self._at_once)))
+        self._ask(min(missing, self._at_once))
         return due_at
 
     def _return_oldest(self) -> None:
         claim, _ = self._claims.popleft()
-        self._client.stop_renewing(claim)
-        self._client.release(claim).add_done_callback(partial(self._on_released, claim))
-
-    def _on_released(self, claim: PermitClaim, result: Future[str | None]) -> None:
-        if result.exception() is not None:  # the client has logged the outage
-            self._unreturned.append(claim)
+        self._requests.give_back(claim)
 
     def _ask(self, wanted: int) -> None:
-        """Call the store. Runs in the LimitClient thread."""
-        lease = self._client.lease_timeout * LEASE
+        self.is_asking = True
+        lease = self._requests.client.lease_timeout * LEASE
         claims = [PermitClaim(self._name, uuid4().hex, lease, self._count) for _ in range(wanted)]
-        granted = None
-        try:
-            if self._unreturned:
-                self._client.store.release([(claim, NO_MARK) for claim in self._unreturned])
-                self._unreturned.clear()
-            results = self._client.store.acquire(claims)
-            granted = [claim for claim, result in zip(claims, results, strict=True) if result.holder == claim.holder]
-        finally:
-            self._on_reply(partial(self._take, granted, wanted))
+        question = Question(claims, lambda results: self._on_reply(partial(self._take, claims, results)))
+        self._requests.ask(question, is_repeat=self._was_refused)
 
-    def _take(self, granted: list[PermitClaim] | None, wanted: int) -> None:
+    def _take(self, claims: list[PermitClaim], results: list[ClaimResult] | None) -> None:
         now = self._now()
         self.is_asking = False
-        if granted is None:
-            self._ask_at = now + RETRY_DELAY
+        if results is None:  # StoreRequests spaces the attempts
             return
+        granted = [claim for claim, result in zip(claims, results, strict=True) if result.holder == claim.holder]
         for claim in granted:
-            self._client.start_renewing(claim)
+            self._requests.client.start_renewing(claim)
             self._claims.append((claim, now + KEEP_FOR))
-        self._was_refused = len(granted) < wanted
+        self._was_refused = len(granted) < len(claims)
         self._at_once = min(BATCH, max(2, 2 * len(granted), 0 if self._was_refused else self._at_once))
         if self._was_refused:
             self._ask_at = now + _jittered(POLL_INTERVAL)

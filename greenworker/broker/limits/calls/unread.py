@@ -12,9 +12,17 @@ from dataclasses import dataclass
 # All in seconds
 POLL_INTERVAL = 0.5
 UNREAD_AFTER = 2.0  # if the task has not begun to read
+GATHERED_AFTER = 0.1  # the same, if its run has left another one unread: it may be opening many before it reads any
+GATHERING_POLL_INTERVAL = 0.05
 PAUSED_AFTER = 5.0  # between two reads
 STALLED_AFTER = 60.0  # in one read. Its server may be thinking, but the waiting call may also block its event loop.
 ABANDONED_AFTER = 30.0  # without any read
+
+NOT_BEGUN = (0, False)  # the state of a Reading
+
+# In place of a run's id
+RUN_ENDED = 0
+NO_RUN = 1  # as in a batch, or in a thread of the project that no task has started
 
 
 class Reading:
@@ -41,12 +49,16 @@ class _Response:
     reading: Reading
     state: tuple[int, bool]
     changed_at: float
+    run_id: int
     is_reported: bool = False
 
-    @property
-    def timeout(self) -> float:
+    def timeout(self, *, is_gathering: bool) -> float:
         count, is_active = self.state
-        return STALLED_AFTER if is_active else PAUSED_AFTER if count else UNREAD_AFTER
+        if is_active:
+            return STALLED_AFTER
+        if count:
+            return PAUSED_AFTER
+        return GATHERED_AFTER if is_gathering else UNREAD_AFTER
 
 
 class OpenResponses:
@@ -54,9 +66,10 @@ class OpenResponses:
 
     def __init__(self) -> None:
         self._responses: dict[int, _Response] = {}  # by the number of the call
+        self.gathering_runs: set[int] = set()  # their ids, as of the last ``take_unread``
 
-    def add(self, number: int, reading: Reading, now: float) -> None:
-        self._responses[number] = _Response(reading, reading.state(), now)
+    def add(self, number: int, run_id: int, reading: Reading, now: float) -> None:
+        self._responses[number] = _Response(reading, reading.state(), now, run_id)
 
     def discard(self, number: int) -> None:
         self._responses.pop(number, None)
@@ -69,13 +82,18 @@ class OpenResponses:
     def take_unread(self, now: float) -> list[int]:
         """Return the calls whose responses have turned out to be unread. Each is returned once."""
         unread = []
+        gathering_runs = set()
         for number, response in self._responses.copy().items():
             state = response.reading.state()
+            timeout = response.timeout(is_gathering=response.run_id in self.gathering_runs)
             if state != response.state:
                 response.state, response.changed_at = state, now
-            elif now > response.changed_at + response.timeout and not response.is_reported:
+            elif now > response.changed_at + timeout and not response.is_reported:
                 response.is_reported = True
                 unread.append(number)
+            if response.is_reported and response.state == NOT_BEGUN:
+                gathering_runs.add(response.run_id)
+        self.gathering_runs = gathering_runs - {RUN_ENDED, NO_RUN}
         return unread
 
     def abandoned(self, now: float) -> list[int]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 import time
+from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Any
 
@@ -40,15 +41,15 @@ class HostWaits:
     """The arbiter's thread writes it. Any thread may call the last two methods."""
 
     def __init__(self) -> None:
-        self._hosts: dict[str, _Waits] = {}  # the least recently called first
+        self._hosts: dict[str, _Waits] = {}
+        self._idle: OrderedDict[str, None] = OrderedDict()  # those for which no call waits, the longest idle first
 
     def on_arrival(self, host: str, limit: HostLimit) -> None:
-        waits = self._hosts[host] = self._hosts.pop(host, _Waits(limit))
+        waits = self._hosts.setdefault(host, _Waits(limit))
         if not waits.waiting:
             waits.moved_at = time.monotonic()
         waits.waiting += 1
-        if len(self._hosts) > MAX_HOSTS:
-            self._hosts.pop(next((name for name, each in self._hosts.items() if not each.waiting), ""), None)
+        self._idle.pop(host, None)
 
     def on_departure(self, host: str, seconds: float) -> None:
         waits = self._hosts[host]
@@ -57,6 +58,11 @@ class HostWaits:
         waits.total_seconds += seconds
         waits.seconds += max(NEW_WEIGHT, 1 / waits.calls) * (seconds - waits.seconds)
         waits.ended_at = waits.moved_at = time.monotonic()
+        if not waits.waiting:
+            self._idle[host] = None
+        if len(self._idle) > MAX_HOSTS:
+            oldest, _ = self._idle.popitem(last=False)
+            del self._hosts[oldest]
 
     def limiting_section(self, host: str, notable: float) -> str | None:
         """Return the section of a host whose calls wait for over ``notable`` seconds, now or on average."""

@@ -5,7 +5,7 @@ from greenworker.broker.limits.rate_limits import TokenBucket
 
 
 def arrive(line: Line, number: int, *enclosing: Call) -> Call:
-    call = Call(None, number, "shop.test:443", "shop.sync", line, None, 0.0, enclosing=list(enclosing))
+    call = Call(None, number, "shop.test:443", "shop.sync", line, None, 0.0, enclosing=set(enclosing))
     for each in enclosing:
         each.nested_waits += 1
     line.add(call)
@@ -36,6 +36,16 @@ def test_a_nested_call_exceeds_the_limit_only_if_all_running_calls_are_held_up()
     assert started(line) == [3]
     line.remove(nested)
     assert started(line) == [4]
+
+
+def test_a_call_that_is_nested_in_another_hosts_call_keeps_its_place_in_line() -> None:
+    line, source = Line(1, None, None), Line(1, None, None)
+    stream, first = arrive(source, 9), arrive(line, 0)
+    assert (started(source), started(line)) == ([9], [0])
+    arrive(line, 1)
+    arrive(line, 2, stream)
+    line.remove(first)
+    assert started(line) == [1]
 
 
 def test_a_rate_is_remembered_until_its_next_start_is_free() -> None:
