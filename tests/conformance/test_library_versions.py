@@ -78,6 +78,7 @@ TESTS = {
 }
 # test_database_drivers.py has both versions of mysqlclient, which has no wheels. test_agents.py has one of each agent.
 TESTED_ELSEWHERE = {"Python", "mysqlclient", "ddtrace", "newrelic", "opentelemetry-instrumentation"}
+TESTED_ELSEWHERE |= {"urllib3-future"}  # in test_host_limits.py, with niquests
 
 
 def test_every_library_has_tests():

@@ -128,6 +128,19 @@ ROWS = (
         private_names={"kombu.transport.SQS:Channel": "_get_bulk _new_queue"},
     ),
     Row(
+        name="own_http_calls",
+        kind=Kind.BUILT_IN,
+        change="With `[host PATTERN]`, the methods of transports and result backends that speak HTTP are marked.",
+        reason="Their calls look like those of a task that uses the same service.",
+        loss="The calls to the broker or the result backend count for `[host PATTERN]`",
+        code="integrations/calls/own_clients.py",
+        tested=KOMBU,
+        unchecked_names={
+            "kombu.transport.virtual:Transport": "_deliver",
+            "celery.backends.base:BaseKeyValueStoreBackend": "_apply_chord_incr _set_with_state",
+        },
+    ),
+    Row(
         name="kombu_pgmq",
         kind=Kind.BUILT_IN,
         change="Messages to PGMQ always have a delay.",

@@ -22,6 +22,7 @@ from botocore.exceptions import ClientError
 from greenworker.base.threads import LoopThread
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.kombu.source import KombuSource
+from greenworker.broker.limits.calls.own import own_calls
 from greenworker.errors import BrokerError
 from greenworker.green.base import LoopWaiter
 
@@ -123,6 +124,7 @@ class SqsSource(KombuSource):
         self._pollers[queue.name].thread.start()
         self._extender.start()
 
+    @own_calls
     def _visibility_timeout(self, queue: str) -> int:
         """Ask SQS, because the transport option only applies to the queues that kombu creates."""
         try:
@@ -163,6 +165,7 @@ class SqsSource(KombuSource):
                 else:
                     self._request("change_message_visibility_batch", queue, messages, VisibilityTimeout=0)
 
+    @own_calls
     def _request(self, method: str, queue: str, messages: Sequence[Any], **fields: int) -> None:
         """Call a batch method of boto3's client for ``messages``, and log those for which it fails."""
         for start in range(0, len(messages), BATCH):

@@ -11,6 +11,7 @@ from amqp.exceptions import NotFound
 from botocore.exceptions import ClientError
 from kombu.transport.SQS import UndefinedQueueException  # type: ignore[attr-defined]
 
+from greenworker.broker.limits.calls.own import own_calls
 from greenworker.errors import RefusedError
 
 
@@ -39,6 +40,7 @@ def corrected_channel(base: Any) -> type:
                     raise NotFound(f"no queue {queue!r}")
                 return super().queue_declare(queue, passive, **options)
 
+        @own_calls
         def queue_exists(self, queue: str) -> bool:
             name = self.canonical_queue_name(queue)
             if self.predefined_queues:

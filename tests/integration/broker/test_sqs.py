@@ -105,6 +105,17 @@ def test_tasks_and_retries_run_from_predefined_queues(tmp_path, launcher, has_pr
     assert len(project.journal.lines()) == 2
 
 
+@pytest.mark.parametrize("isolation", ["green", "process"])
+def test_the_calls_to_sqs_and_to_a_backend_on_s3_do_not_count_for_host_limits(tmp_path, launcher, isolation):
+    project = Project(tmp_path, launcher)
+    project.environ["BUCKET"] = project.environ["PREFIX"] + "results"
+    project.call("create_bucket")
+    with project.worker(isolation=isolation, **{"host *": {"rate_limit": "1/h"}}) as worker:
+        project.call("send", "celery", "send.mail")
+        worker.wait_for_line("succeeded", 45.0, count=2)  # after its retry was sent, and its result stored
+    assert "Traceback" not in worker.output
+
+
 def test_the_wait_includes_the_time_on_sqs(tmp_path, launcher):
     project = Project(tmp_path, launcher)
     before = time.time()

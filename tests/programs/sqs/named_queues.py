@@ -28,6 +28,8 @@ app.conf.broker_transport_options = {
     "queue_name_prefix": PREFIX,
     "predefined_queues": {PREFIX + name: {"url": url_of(name)} for name in PREDEFINED},
 }
+if BUCKET := os.environ.get("BUCKET"):
+    app.conf.update(result_backend="s3://", s3_bucket=BUCKET, s3_endpoint_url=ENDPOINT, s3_region="us-east-1")
 
 
 @app.task(name="work", bind=True)
@@ -58,6 +60,10 @@ def names():
 def send(*queues):
     for queue in queues:
         work.apply_async([queue], queue=queue)
+
+
+def create_bucket():
+    boto3.client("s3", region_name="us-east-1", endpoint_url=ENDPOINT).create_bucket(Bucket=BUCKET)
 
 
 def send_malformed():

@@ -1,7 +1,7 @@
 """An HTTP server that counts its calls at once. ``/TAG/ACTION/SECONDS`` answers after that time.
 
 With ``slow`` it is the headers that take so long, and with ``stream`` the body. With ``break``, the body is cut off.
-Each TAG has figures of its own.
+With ``fail`` the status is 503, and ``redirect`` leads to the URL after ``?``. Each TAG has figures of its own.
 """
 
 from __future__ import annotations
@@ -66,12 +66,14 @@ class Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
     def do_GET(self) -> None:
-        tag, action, seconds = self.path.split("/")[-3:]
+        path, _, location = self.path.partition("?")
+        tag, action, seconds = path.split("/")[-3:]
         counts = self.server.counts
         with suppress(OSError):  # the caller has given up
             with counts.counting(tag):
                 is_refused = counts.running[tag] > self.server.capacity
-                head = b"HTTP/1.1 %d OK\r\nContent-Length: 2\r\n\r\no" % (429 if is_refused else 200)
+                status = 429 if is_refused else {"fail": 503, "redirect": 302}.get(action, 200)
+                head = f"HTTP/1.1 {status} OK\r\nLocation: {location}\r\nContent-Length: 2\r\n\r\no".encode()
                 if action == "stream":
                     self.wfile.write(head)
                 time.sleep(0 if is_refused else float(seconds))

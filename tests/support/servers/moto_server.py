@@ -24,7 +24,7 @@ UNSHARE = ("unshare", "--map-root-user", "--net")
 def sqs_environment(folder: Path, extra: Mapping[str, str]) -> dict[str, str]:
     """Return the environment of a command that has boto3, and none of the machine's AWS settings."""
     environ = environment(folder, extra)
-    environ["PYTHONPATH"] += os.pathsep + str(install("sqs", ["moto[sqs]>=5", "flask-cors"], 300.0))
+    environ["PYTHONPATH"] += os.pathsep + str(install("sqs", ["moto[s3,sqs]>=5", "flask-cors"], 300.0))
     environ |= {"AWS_ACCESS_KEY_ID": "dummy", "AWS_SECRET_ACCESS_KEY": "dummy", "AWS_EC2_METADATA_DISABLED": "true"}
     environ |= {"AWS_CONFIG_FILE": os.devnull, "AWS_SHARED_CREDENTIALS_FILE": os.devnull, "no_proxy": "*"}
     return environ

@@ -10,7 +10,7 @@ from greenworker.base.catalog.integrations import INTEGRATIONS
 from greenworker.integrations.registry import DECLINED, Registry
 
 # The job `packages` installs these for their own tests.
-NOT_INSTALLED = {"mysql", "grpc", "pycurl", "ddtrace", "newrelic", "channels_redis"}
+NOT_INSTALLED = {"mysql", "grpc", "pycurl", "ddtrace", "newrelic", "channels_redis", "urllib3_future_hosts"}
 
 
 @pytest.mark.parametrize("name", INTEGRATIONS)
