@@ -4,6 +4,7 @@ Rules:
 
 * A host that has just been refused asks again and again. Those *repeats* come after all other questions, and only
   MAX_REPEATS go out in each REPEAT_INTERVAL. So any number of busy hosts cost little, and do not delay a free one.
+* A call asks for its start only once it has its permit, which is soon due back. So starts never wait behind permits.
 * A permit that could not be returned goes back before the next question, so an outage is not followed by its lease.
 """
 
@@ -19,7 +20,8 @@ from typing import Any
 from greenworker.broker.limits.client import BATCH, LimitClient
 from greenworker.broker.limits.store import NO_MARK, PermitClaim, StartsClaim
 
-MAX_REPEATS = 100  # claims
+MAX_REPEATS = 100  # claims, like the next
+MAX_STARTS = 2 * BATCH  # more than the permits that one batch can bring
 REPEAT_INTERVAL = 0.04  # seconds, like the next
 RETRY_DELAY = 1.0  # after the store has failed
 
@@ -47,7 +49,8 @@ class StoreRequests:
         self.client = client
         self._post = post
         self._returned: list[PermitClaim] = []
-        self._first: deque[Question] = deque()
+        self._for_permits: deque[Question] = deque()
+        self._for_starts: deque[Question] = deque()
         self._repeats: deque[Question] = deque()
         self._is_sending = False
         self._has_failed = False
@@ -57,15 +60,19 @@ class StoreRequests:
     @property
     def is_settled(self) -> bool:
         """Whether the store has answered everything, or is down."""
-        is_busy = self._is_sending or self._returned or self._first or self._repeats
-        return self._has_failed or not is_busy
+        return self._has_failed or not (self._is_sending or self._has_unsent())
+
+    def _has_unsent(self) -> bool:
+        return bool(self._returned or self._for_permits or self._for_starts or self._repeats)
 
     def ask(self, question: Question, *, is_repeat: bool) -> None:
         """Add a question to the next batch that has room for it."""
         if is_repeat:
             self._repeats.append(question)
+        elif isinstance(question.claims[0], StartsClaim):
+            self._for_starts.append(question)
         else:
-            self._first.append(question)
+            self._for_permits.append(question)
 
     def give_back(self, claim: PermitClaim) -> None:
         """Return a permit with the next batch."""
@@ -74,11 +81,11 @@ class StoreRequests:
 
     def send(self, now: float) -> float:
         """Send a batch if one is due. Return when to call this again, unless something happens before."""
-        if self._is_sending or not (self._returned or self._first or self._repeats):
+        if self._is_sending or not self._has_unsent():
             return math.inf
         if self._has_failed and now < self._retry_at:
             return self._retry_at
-        questions = _take(self._first, BATCH)
+        questions = _take(self._for_starts, MAX_STARTS) + _take(self._for_permits, BATCH)
         if self._repeats and now >= self._repeat_at:
             self._repeat_at = now + REPEAT_INTERVAL
             questions += _take(self._repeats, MAX_REPEATS)

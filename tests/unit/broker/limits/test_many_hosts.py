@@ -27,11 +27,12 @@ from tests.support.polling import wait_until
 
 
 class DistantStore(SqliteLimits):
-    """It is 10 ms away, and records the names in each request."""
+    """It is ``seconds`` away, and records the names in each request."""
 
-    def __init__(self, path):
+    def __init__(self, path, seconds=0.01):
         super().__init__(path, LimitStoreOptions(create=True))
         self.requests = []
+        self._seconds = seconds
 
     def acquire(self, claims):
         self._travel(claims)
@@ -43,7 +44,7 @@ class DistantStore(SqliteLimits):
 
     def _travel(self, claims):
         self.requests.append({claim.name for claim in claims})
-        time.sleep(0.01)
+        time.sleep(self._seconds)
 
 
 @pytest.fixture
@@ -85,6 +86,20 @@ def test_busy_hosts_share_their_requests_to_the_store_and_do_not_delay_a_free_on
         turn.end()
     assert before < 50
     assert max(index for index, names in enumerate(since) if "free.test" in names) < 10
+
+
+@pytest.mark.full
+def test_hosts_that_come_all_at_once_get_their_start_before_their_permit_is_due_back(rules, tmp_path):
+    def make_line(limit, call_soon):
+        permits = SharedPermits(limit.key, 1, arbiter.requests, time.monotonic, call_soon)
+        return Line(1, HostRate(limit.key, 10.0, arbiter.requests, SystemClock(), call_soon), permits)
+
+    store = DistantStore(tmp_path / "limits.db", seconds=0.05)
+    started = []
+    with running(LimitClient(store, 600.0)) as client, running(Arbiter(rules, make_line, call, client)) as arbiter:
+        for number in range(8_000):
+            ask(arbiter, number, f"{number}.test:443", wake=lambda: started.append(None))
+        wait_until(lambda: len(started) == 8_000, 40.0, "all calls start", lambda: str(len(started)))
 
 
 def test_the_time_for_a_call_does_not_grow_with_the_hosts_that_wait(rules):
