@@ -283,8 +283,9 @@ class Pacing:
         self._review_at = now + SLOW_INTERVAL + REVIEW_COST * len(services.ledger)
         self._needs_review = bool(self._parts.pool.pending)
         services.dispatcher.park_rate_backlogs()
-        if services.fair is not None and self._returning is Returning.REPUBLISH:
-            services.dispatcher.requeue(services.fair.find_overdue(now))
+        for parking in services.fair, services.dispatcher.rate_parking:
+            if parking is not None and self._returning is Returning.REPUBLISH:
+                services.dispatcher.requeue(parking.find_overdue(now))
         if self._look_ahead is None:
             return
         prefetch = self._prefetch.target()

@@ -131,6 +131,7 @@ class Execution:
         self.running = worker.engine.running(worker.ledger, worker.pool, self._settler)
         self.limits = WorkerLimits(worker, self._settler, lambda: self.tasks.scheduler)
         self.fair = self.limits.make_fair(self._divert, self.prefetch_bytes // 2)
+        self._rate_parking = self.limits.make_rate_parking(self._divert, self.prefetch_bytes // 2)
         self.task_controls = TaskControls(
             app,
             side_queues=self.limits.side_queues,
@@ -288,6 +289,8 @@ class Execution:
         yield self.poison_detector
         if self.fair is not None:
             yield self.fair
+        if self._rate_parking is not None:
+            yield self._rate_parking
         yield from self.limits.limiters
         if self.host_limits is not None:
             yield self.host_limits.middleware
@@ -415,6 +418,7 @@ class Execution:
             deferred_bytes=self.prefetch_bytes // 2,  # leave room for the other messages
             can_park=self.app.publisher.can_park,
             park_for_turn=None if self.fair is None else self.fair.park,
+            rate_parking=self._rate_parking,
         )
 
     def _make_set_aside(self) -> Callable[[Delivery], bool] | None:

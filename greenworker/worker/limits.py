@@ -31,6 +31,7 @@ from greenworker.worker.scheduling import queue_order
 if TYPE_CHECKING:
     from greenworker.execution.middleware.breakers import Breakers
     from greenworker.execution.scheduling.fair.parking import FairParking
+    from greenworker.execution.scheduling.rate_parking import RateParking
     from greenworker.worker.controller import WorkController
 
 logger = logging.getLogger(__name__)
@@ -60,14 +61,14 @@ class WorkerLimits:
         self._scheduler = scheduler
         self.scheduler_lock = worker.backend.original("_thread", "RLock")()  # FairParking shares it
         self._limits = {task.name: limits_of(task) for task in worker.app.tasks.values()}
-        # The names of the limits whose side queues more workers would drain faster
-        self.per_worker = [limit.name for each in self._limits.values() for limit in each.keyed if limit.is_per_worker]
+        self._per_worker = [limit.name for each in self._limits.values() for limit in each.keyed if limit.is_per_worker]
         self._fair_rules = {task: each.fair for task, each in self._limits.items() if each.fair is not None}
         self._fair_names = self._names_of_fair_queues()
         self._fair: FairParking | None = None
+        self._rate_parking: RateParking | None = None
         for each in self._limits.values():
             if each.fair is not None and not each.shared_rate and all(limit.is_per_worker for limit in each.keyed):
-                self.per_worker.append(each.fair.name)
+                self._per_worker.append(each.fair.name)
         self.calls = self._make_client()
         self.breakers: Breakers | None = None
         store = None if self.calls else limit_store(worker.settings, create=True)
@@ -77,6 +78,13 @@ class WorkerLimits:
         self.keeper = self._make_keeper()
         self.limiters = self._make_limiters()
         self.rates = self._make_rates()
+
+    @property
+    def per_worker(self) -> list[str]:
+        """The names of the limits whose side queues more workers would drain faster."""
+        if self._rate_parking is None:
+            return self._per_worker
+        return self._per_worker + self._rate_parking.lacking_workers()
 
     @property
     def set_aside(self) -> Callable[[Delivery], bool] | None:
@@ -114,6 +122,29 @@ class WorkerLimits:
         )
         return self._fair
 
+    def make_rate_parking(self, divert: Callable[[Request, Divert], None], max_bytes: int) -> RateParking | None:
+        """Return what parks the backlogs of cluster-wide rates, or None if no task has side queues for that."""
+        worker = self._worker
+        # Those without a rate are included, because remote control may give them one.
+        tasks = [task for task, each in self._limits.items() if each.shared_rate and each.fair is None]
+        if not tasks or self._listing is None or not worker.app.publisher.can_park:
+            return None
+        from greenworker.execution.scheduling.rate_parking import RateParking  # most workers have no such tasks
+
+        self._rate_parking = RateParking(
+            tasks,
+            self.rates,
+            self.side_queues,
+            self._listing,
+            scheduler=self._scheduler,
+            divert=divert,
+            clock=worker.clock,
+            call_soon=worker.call_soon,
+            lock=self.scheduler_lock,
+            max_bytes=max_bytes,
+        )
+        return self._rate_parking
+
     def _holds_common_permit(self, request: Request) -> bool:
         return any(each.holds_common_permit(request) for each in self.limiters)
 
@@ -138,6 +169,8 @@ class WorkerLimits:
             limiter.start()
         if self._fair is not None:
             self._fair.start()
+        if self._rate_parking is not None:
+            self._rate_parking.start()
         if self.keeper is not None:
             self.keeper.start()
 
@@ -216,7 +249,10 @@ class WorkerLimits:
         return SideQueueKeeper(settings, store, self.side_queues, self._listing, self._limit_names)
 
     def _limit_names(self) -> set[str]:
-        return self._fair_names.union(*(each.limit_names for each in self.limiters))
+        names = self._fair_names.union(*(each.limit_names for each in self.limiters))
+        if self._rate_parking is not None:
+            names.update(self._rate_parking.names)
+        return names
 
     def _make_limiters(self) -> list[Limiter]:
         """Return the timed limiters first, so that no task holds another permit while it waits for those."""

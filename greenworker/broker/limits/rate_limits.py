@@ -20,7 +20,6 @@ from greenworker.broker.limits.store import HORIZON, Starts, StartsClaim
 
 POLL_INTERVAL = HORIZON / 5  # seconds between calls to the store while requests are waiting
 RETRY_DELAY = 1.0  # the same, after a failed call
-SMOOTHING = 0.95  # the weight of history in the pace estimate: roughly the last twenty replies count
 CATCH_UP = 0.2  # seconds by which starts may be late, as in a busy event loop, without lowering the rate
 LATE_SHARE = 0.1  # of the interval, for which a start of a slow cluster-wide rate can still be taken
 ROUNDING = 1e-6  # seconds
@@ -110,8 +109,8 @@ class Rate:
 
     @property
     def interval(self) -> float:
-        """The seconds between starts in this worker."""
-        raise NotImplementedError
+        """The least seconds between starts in this worker."""
+        return 1 / self.rate
 
     def delay(self, now: float, waiting: int) -> float:
         """Return the seconds until the next of ``waiting`` tasks may start, or 0 or less if it may now."""
@@ -125,10 +124,11 @@ class Rate:
         """Return the seconds to park a task on the broker, so that it is back when ``waiting`` others have started.
 
         Each parked task waits longer than the previous one. With equal delays they would all return together, and most
-        would have to be parked again.
+        would have to be parked again. The delays assume the whole rate, even if other workers use a part of it: those
+        may stop, and a task that is back too early is only parked again.
         """
-        due = max(now + waiting * self.interval, self._next_parked)
-        self._next_parked = due + self.interval
+        due = max(now + waiting / self.rate, self._next_parked)
+        self._next_parked = due + 1 / self.rate
         return due - now
 
     def forget_parked(self) -> None:
@@ -183,23 +183,14 @@ class SharedRate(Rate):
         self._starts: deque[float] = deque()  # granted and not yet taken
         self._taken = 0  # since one was last left unused, which is lost to all workers
         self._ask_at = 0.0  # infinite while a question is on its way
-        self._seconds = 1.0 / rate  # recent waiting time
-        self._granted = 1.0  # the starts granted in it
-        self._last_at: float | None = None  # when the last reply arrived, if requests were still waiting afterwards
 
     def change(self, rate: float) -> None:
         """Change the rate, also for the requests that are already waiting."""
         if rate != self.rate:
             self.rate = rate
-            self._seconds = 1.0 / rate
-            self._granted = 1.0
+            self.forget_parked()
             if self._ask_at < math.inf:
                 self._ask_at = 0.0
-
-    @property
-    def interval(self) -> float:
-        """That is an estimate, because other workers use part of the rate."""
-        return self._seconds / self._granted
 
     def delay(self, now: float, waiting: int) -> float:
         starts = self._starts
@@ -209,10 +200,8 @@ class SharedRate(Rate):
         missing = waiting - len(starts)
         runs_out = not starts or starts[-1] < now + POLL_INTERVAL
         if missing > 0 and runs_out and now >= self._ask_at:
-            if now > self._ask_at + RETRY_DELAY:  # the tasks have been waiting for something else
-                self._last_at = None
             self._ask_at = math.inf
-            ask = functools.partial(self._ask, min(missing, self.burst + self._taken), missing)
+            ask = functools.partial(self._ask, min(missing, self.burst + self._taken))
             self._call_soon(functools.partial(self._client.call, ask))
         return starts[0] - now - ROUNDING if starts else self._ask_at - now
 
@@ -220,25 +209,20 @@ class SharedRate(Rate):
         self._starts.popleft()
         self._taken += 1
 
-    def _ask(self, wanted: int, missing: int) -> None:
+    def _ask(self, wanted: int) -> None:
         """Call the store. Runs in the LimitClient thread."""
         starts: Starts | None = None
         try:
             [starts] = self._client.store.reserve_all([StartsClaim(self._name, self.rate, wanted, self.burst)])
         finally:
-            self._call_soon(functools.partial(self._on_reply, starts, wanted, missing))
+            self._call_soon(functools.partial(self._on_reply, starts, wanted))
 
-    def _on_reply(self, starts: Starts | None, wanted: int, missing: int) -> None:
+    def _on_reply(self, starts: Starts | None, wanted: int) -> None:
         now = self._clock.monotonic()
         if starts is None:
-            self._last_at = None
             pause = RETRY_DELAY
         else:
             self._starts.extend([now + starts.delay + number / self.rate for number in range(starts.count)])
-            if self._last_at is not None:
-                self._seconds = self._seconds * SMOOTHING + now - self._last_at
-                self._granted = self._granted * SMOOTHING + starts.count
-            self._last_at = now if missing > starts.count else None
             free_in = starts.delay + starts.count / self.rate - HORIZON
             pause = 0.0 if starts.count == wanted else max(POLL_INTERVAL, free_in)
         # Add jitter, or one worker could always ask right after another that has taken all the starts.

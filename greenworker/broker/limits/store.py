@@ -37,6 +37,7 @@ IN_USE_AFTER = FORGET_AFTER / 3  # seconds after which renewing a permit also re
 SIDE_QUEUE_PAGE_SIZE = 1_000  # side queues per reply
 HORIZON = 0.5  # the maximum seconds ahead for which starts are reserved
 MAX_BREAKERS = 10_000  # open ones that are listed
+RATE_KEY = "rate-"  # begins the key of the side queue of a cluster-wide rate, whose messages need no permit
 NO_MARK = ""  # the mark of an unlisted side queue
 WAITING, TAKEN, RUNNING = "waits", "taken", "runs"  # the states of a TaskLocation
 MAX_REMEMBERED = 50_000  # revoked tasks, and purged queues, that a store remembers; the oldest are dropped
@@ -69,6 +70,11 @@ class SideQueue:
         """Parse an ``entry``."""
         origin, task, key = json.loads(entry)
         return cls(origin, task, key, idle)
+
+
+def is_rate_queue(name: str) -> bool:
+    """Return whether the side queue with this name is that of a cluster-wide rate."""
+    return name.rpartition(".")[2].startswith(RATE_KEY)
 
 
 def paused_queue(origin: str, pattern: str) -> SideQueue:

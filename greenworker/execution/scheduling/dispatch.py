@@ -6,6 +6,7 @@ Rules:
 * At most ``deferred_limit`` requests, totalling ``deferred_bytes``, wait in memory for an ETA or a rate limit, and none
   for long. The rest are parked: republished to the broker with a delay. A million ETA tasks therefore neither fill this
   process nor hold up the delivery of other tasks. While the broker refuses that, only the prefetch bounds them.
+* The backlog of a cluster-wide rate is parked in a side queue instead: see ``rate_parking``.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import sys
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from signal import Signals
+from typing import TYPE_CHECKING
 
 from greenworker.base import patterns
 from greenworker.base.clock import Clock, Timer
@@ -37,6 +39,9 @@ from greenworker.pool.base import Pool, PoolClosedError
 from greenworker.protocol.message import Envelope
 from greenworker.protocol.redelivery import mark_resumed
 from greenworker.protocol.waiting import mark_waiting
+
+if TYPE_CHECKING:
+    from greenworker.execution.scheduling.rate_parking import RateParking
 
 logger = logging.getLogger(__name__)
 
@@ -77,6 +82,7 @@ class Dispatcher:
         can_park: bool,
         deferred_bytes: int = sys.maxsize,
         park_for_turn: Callable[[Request], bool] | None = None,
+        rate_parking: RateParking | None = None,
     ) -> None:
         self.started: Mapping[str, int] = executor.started
         self.released: OrderedDict[Identity, bool] = OrderedDict()
@@ -85,6 +91,7 @@ class Dispatcher:
             False  # whether the worker finds the tasks behind a backlog: see execution/scheduling/look_ahead
         )
         self.nameless: set[str] = set()  # the task names that have come in protocol 1, where a search cannot see them
+        self.rate_parking = rate_parking
         self._pool = pool
         self._scheduler = scheduler
         self._soft_limit_error = executor.soft_limit_error
@@ -127,6 +134,9 @@ class Dispatcher:
         """Return whether to take a name's rate-limited backlog. More workers would not speed up a shared rate."""
         return not self.can_search or task in self.nameless or self._rates.is_shared(task)
 
+    def _has_side_queue(self, task: str) -> bool:
+        return self.rate_parking is not None and task in self.rate_parking.tasks
+
     def _taken_backlogs(self) -> dict[tuple[str, str], int]:
         return {key: count for key, count in self._scheduler.rate_backlogs().items() if self.takes_backlog(key[0])}
 
@@ -151,6 +161,9 @@ class Dispatcher:
         request.move(Move.SUBMIT)
         if self._park_for_turn is not None and self._park_for_turn(request):
             return
+        if self._has_side_queue(message.task):
+            assert self.rate_parking is not None
+            self.rate_parking.add(request)
         self._submit(request)  # even if it is dropped: storing that result may block, which only a slot may do
         if message.task in self._rates.by_task:
             self.park_rate_backlogs()
@@ -311,7 +324,11 @@ class Dispatcher:
         """Park the least urgent of the requests that wait for a rate limit, while they are too many."""
         if not (self._can_park and self._rates.by_task):
             return
-        counts = self._taken_backlogs()
+        if self.rate_parking is not None:
+            self.rate_parking.park_excess()
+        counts = {key: count for key, count in self._taken_backlogs().items() if not self._has_side_queue(key[0])}
+        if not counts:
+            return
         rates = self._rates.by_task
         sizes = self._scheduler.message_sizes()
         total = sum(counts.values())

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 
 from greenworker.base.records import record
+from greenworker.broker.limits.store import is_rate_queue
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.stats import TaskStats
 
@@ -72,8 +73,8 @@ class WaitingQueue:
         if is_first or not request.number:
             self._last_number += 1
             request.number = self._last_number
-            # A message from a side queue has already waited there, and comes with a permit.
-            if is_first or delivery.side_queue:
+            comes_with_permit = delivery.side_queue and not is_rate_queue(delivery.side_queue)
+            if is_first or comes_with_permit:
                 request.number += FRONT_OFFSET
         lane = self.lane_of(request) if request.message.priority else (delivery.queue, 0)  # usually saves a call
         try:

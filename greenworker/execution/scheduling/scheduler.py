@@ -23,7 +23,7 @@ from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.gates.base import Divert, Gate, Suspend
 from greenworker.execution.scheduling.pacer import CHECK_INTERVAL, Batch, Pacer, StartBatch
-from greenworker.execution.scheduling.queue import QueueOrder, WaitingQueue
+from greenworker.execution.scheduling.queue import Lane, QueueOrder, WaitingQueue
 from greenworker.execution.scheduling.stats import Statistics, TaskRun, TaskStats
 from greenworker.execution.scheduling.waits import LOOP, RATE, SLOT, Wait
 from greenworker.pool.base import Job, Pool
@@ -226,6 +226,10 @@ class Scheduler:
     def in_line(self) -> int:
         """The number of requests that wait, without the suspended ones."""
         return self._queue.length
+
+    def lane_of(self, request: Request) -> Lane:
+        """Return the queue and the priority with which a request waits."""
+        return self._queue.lane_of(request)
 
     def waits_for(self, request: Request) -> Wait | None:
         """Return what a request waits for, or None if it is not waiting here."""

@@ -46,7 +46,8 @@ STOP_TIMEOUT = 5.0
 class RunningLimits(Protocol):
     """See WorkerLimits in worker/limits.py."""
 
-    per_worker: list[str]
+    @property
+    def per_worker(self) -> list[str]: ...
 
     def set_max_running(self, task: str, count: int) -> KeyedLimit | None: ...
 
@@ -70,7 +71,6 @@ class TaskControls(Gate):
         """``changes`` maps subjects (protocol/control_state.py) to their values, which are 0 once they are undone."""
         self.paused: dict[str, str] = {}
         self.names = self.paused
-        self.worker_limits = limits.per_worker
         self._app = app
         self._side_queues = side_queues
         self._dispatcher = dispatcher
@@ -107,6 +107,11 @@ class TaskControls(Gate):
     def max_running(self) -> dict[str, int]:
         """The limits that are set by remote control, by task name."""
         return self._subjects(RUNNING, active=True)
+
+    @property
+    def worker_limits(self) -> list[str]:
+        """See WorkerLimits.per_worker."""
+        return self._limits.per_worker
 
     def set_paused(self, pattern: str, paused: bool) -> None:
         """Pause or resume the tasks whose names match ``pattern``. Raise UsageError if the broker cannot."""

@@ -86,6 +86,7 @@ class SideQueues:
         self._call_soon = call_soon
         self._spec = functools.lru_cache(MAX_CACHED_SPECS)(self._make_spec)
         self._background: deque[Callable[[], None]] = deque()
+        self._last_moved: dict[SideQueue, Delivery] = {}  # moves end in order, so the last one stands for all
         self._is_review_due = False
 
     def is_consumed(self, origin: str) -> bool:
@@ -108,10 +109,16 @@ class SideQueues:
         ``on_put`` is called, in any thread, once it can be fetched.
         """
         queue = self._spec(side)
+        self._last_moved[side] = request.delivery
         received_at = time.time() - (self._now() - request.received_at)
         outgoing = Outgoing(mark_waiting(request.moved(), received_at), queue.name, queue=queue)
         self._settler.move_request(request, outgoing, self.mover, self._on_end(request, side, on_put))
         self._review_soon()
+
+    def is_moving(self, side: SideQueue) -> bool:
+        """Return whether a message that was ``put`` there has yet to arrive."""
+        delivery = self._last_moved.get(side)
+        return delivery is not None and delivery.settled is None and not delivery.channel.closed
 
     def put_unread(self, delivery: Delivery, side: SideQueue, on_put: Callable[[], None]) -> None:
         """Like ``put``, for a message that has not become a request."""
@@ -188,10 +195,11 @@ class SideQueues:
     def _review(self) -> None:
         self._is_review_due = False
         self.mover.check()
+        self._last_moved = {side: each for side, each in self._last_moved.items() if self.is_moving(side)}
         for side, deliveries in list(self.held.items()):
             if self.accepts(side.name) or not self.is_consumed(side.origin):
                 self._take_held(side, len(deliveries))
-        if self.held or self.mover.is_busy:
+        if self.held or self._last_moved or self.mover.is_busy:
             self._review_soon()
 
     # --- fetching ---------------------------------------------------------------------------------------------------
