@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from greenworker.app.services import limit_store
 from greenworker.broker.limits.calls.arbiter import Arbiter, Job
+from greenworker.broker.limits.calls.backlog import WaitingCalls
 from greenworker.broker.limits.calls.gate import CallGate
 from greenworker.broker.limits.calls.line import Line
 from greenworker.broker.limits.calls.link import child_gate
@@ -60,6 +61,20 @@ class HostLimits:
         self.arbiter.stop()
         if self._client is not None:
             self._client.stop()
+
+    def waiting_calls(self, task_name: str) -> list[WaitingCalls]:
+        """Return how many calls of a task name wait for each section without wildcards, here and in the children.
+
+        Sections for which none waits are left out. This takes no lock and never blocks, so any thread may call it.
+        """
+        return self.arbiter.backlog.of(task_name)
+
+    def on_fewer_waiting(self, listener: Callable[[str], object]) -> None:
+        """Have ``listener`` called with a task name after one of its numbers in ``waiting_calls`` has fallen.
+
+        It runs in the arbiter's thread, and no call is admitted until it returns.
+        """
+        self.arbiter.backlog.listeners.append(listener)
 
     def _make_line(self, limit: HostLimit, call_soon: Callable[[Job], None]) -> Line:
         name, worker = f"[host {limit.key}]", self._worker

@@ -17,6 +17,7 @@ from typing import Any
 
 from greenworker.base.readable import wait_readable
 from greenworker.base.threads import LoopThread
+from greenworker.broker.limits.calls.backlog import CallBacklog
 from greenworker.broker.limits.calls.gate import ASK, UNREAD, CallGate
 from greenworker.broker.limits.calls.line import Call, Line
 from greenworker.broker.limits.calls.link import ChildLink
@@ -41,6 +42,7 @@ class Arbiter:
     def __init__(self, rules: HostRules, make_line: MakeLine, in_hub: Callable[[Callable[[], Any]], Any]) -> None:
         self.gate = CallGate(rules, lambda message: self._post(partial(self._on_message, None, message)), in_hub)
         self.waits = HostWaits()
+        self.backlog = CallBacklog()
         self._rules = rules
         self._make_line = make_line
         self._thread = LoopThread("host-limits", self._serve)
@@ -125,13 +127,14 @@ class Arbiter:
         kind, number, *details = message
         calls = self._calls[caller]
         if kind == ASK:
-            host, run_id, enclosing, *flags = details
+            host, task_name, run_id, enclosing, *flags = details
             run = (caller, run_id) if run_id else None
             limit = self._rules.find(host)
             assert limit is not None
-            call = Call(caller, number, host, self._line(limit), run, time.monotonic(), *flags)
+            call = Call(caller, number, host, task_name, self._line(limit), run, time.monotonic(), *flags)
             calls[number] = call
             self.waits.on_arrival(host, limit)
+            self.backlog.change(task_name, limit, +1)
             self._enqueue(call, [calls[each] for each in enclosing if each in calls])
         elif number not in calls:
             return
@@ -167,6 +170,9 @@ class Arbiter:
 
     def _end_wait(self, call: Call, now: float) -> None:
         self.waits.on_departure(call.host, now - call.asked_at)
+        limit = self._rules.find(call.host)
+        assert limit is not None
+        self.backlog.change(call.task_name, limit, -1)
         while call.enclosing:
             call.enclosing.pop().nested_waits -= 1
 
@@ -195,6 +201,7 @@ class Arbiter:
                 self._timed.discard(line)
         for link in filter(None, self._calls):
             link.flush()
+        self.backlog.notify()
 
     def _warn_of_excess(self, host: str) -> None:
         if not self._has_warned:

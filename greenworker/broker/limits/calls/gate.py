@@ -29,7 +29,7 @@ from greenworker.broker.limits.calls.unread import ABANDONED_AFTER, OpenResponse
 logger = logging.getLogger(__name__)
 
 # The messages to the arbiter. Each is a tuple of its kind, the number of the call, and what the comment lists.
-ASK = 0  # the host, the id of the run, the numbers of the enclosing calls, and the two flags of a line's Call
+ASK = 0  # the host, the task's name, the run's id, the numbers of the enclosing calls, and the two flags of a Call
 UNREAD = 1  # its response is open, and the task is not reading it
 END = 2  # it has ended, or has given up waiting
 type Send = Callable[[tuple[Any, ...]], object]
@@ -128,7 +128,9 @@ class CallGate:
         enclosing = self._enclosing()
         _ENCLOSING.set((*enclosing, number))
         may_serve_any_run = not run_id or current_run() is None
-        return ASK, number, host, run_id, enclosing, counts_as_running, may_serve_any_run
+        request = None if run is None else run.subject
+        task_name = "" if request is None else request.task.name
+        return ASK, number, host, task_name, run_id, enclosing, counts_as_running, may_serve_any_run
 
     def _enclosing(self) -> tuple[int, ...]:
         numbers = _ENCLOSING.get()

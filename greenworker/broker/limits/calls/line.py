@@ -30,6 +30,7 @@ class Call:
     caller: Hashable
     number: int
     host: str
+    task_name: str  # empty if no task is known to have made it
     line: Line
     run: Hashable | None
     asked_at: float

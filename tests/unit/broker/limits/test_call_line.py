@@ -5,7 +5,7 @@ from greenworker.broker.limits.rate_limits import TokenBucket
 
 
 def arrive(line: Line, number: int, *enclosing: Call) -> Call:
-    call = Call(None, number, "shop.test:443", line, None, 0.0, enclosing=list(enclosing))
+    call = Call(None, number, "shop.test:443", "shop.sync", line, None, 0.0, enclosing=list(enclosing))
     for each in enclosing:
         each.nested_waits += 1
     line.add(call)

@@ -1,0 +1,52 @@
+"""How many calls of each task name wait for each section ``[host NAME]``.
+
+Sections with wildcards are left out, so that one slow host cannot hold up a task name that calls many.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from greenworker.broker.limits.calls.rules import HostLimit
+
+
+class WaitingCalls(NamedTuple):
+    """The number of one task name's ``calls`` that wait for ``limit``."""
+
+    limit: HostLimit
+    calls: int
+
+
+class CallBacklog:
+    """The arbiter's thread writes it. Any thread may call ``of``."""
+
+    def __init__(self) -> None:
+        self.listeners: list[Callable[[str], object]] = []  # see HostLimits.on_fewer_waiting
+        self._waiting: dict[str, dict[str, WaitingCalls]] = {}  # by task name, and then by the section's pattern
+        self._fallen: set[str] = set()  # task names that the listeners have yet to get
+
+    def of(self, task_name: str) -> list[WaitingCalls]:
+        """Return one entry for each section for which calls of this task name wait."""
+        return list(self._waiting.get(task_name, {}).values())
+
+    def change(self, task_name: str, limit: HostLimit, by: int) -> None:
+        """Count calls that begin to wait, or that end their wait if ``by`` is negative."""
+        has_wildcards = "*" in limit.pattern or "?" in limit.pattern
+        if has_wildcards or not task_name:
+            return
+        sections = self._waiting.setdefault(task_name, {})
+        calls = by + sections.get(limit.pattern, WaitingCalls(limit, 0)).calls
+        if calls:
+            sections[limit.pattern] = WaitingCalls(limit, calls)
+        else:
+            del sections[limit.pattern]
+        if by < 0:
+            self._fallen.add(task_name)
+
+    def notify(self) -> None:
+        """Tell the listeners of the task names whose number has fallen since the last call."""
+        while self._fallen:
+            task_name = self._fallen.pop()
+            for listener in self.listeners:
+                listener(task_name)
