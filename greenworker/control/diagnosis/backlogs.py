@@ -34,6 +34,10 @@ BOTTLENECKS = {
     "starved": ("that the worker lacks CPU time", MORE_CPU),
     "stuck": ("that {task} does not finish", "give it a timeout; greenworker inspect stacks shows where it waits"),
     "rate": ("the rate_limit of {task}", "set a higher RATE with: greenworker control rate_limit {quoted} RATE"),
+    "host": (
+        "the limit of a host that {task} calls",
+        "greenworker inspect services shows which; raise its section [host] if the host allows more",
+    ),
     "quarantine": (
         "that runs of {task} take turns, because a worker crashed while they ran",
         "the workers' logs name the cause once it is found",
@@ -274,6 +278,7 @@ def _bottleneck_key(node: NodeVitals, task: TaskVitals, usual: float | None) -> 
     is_loop_busy = node.cpu >= CPU_BOUND and not task.in_children
     applies = {
         "rate": "rate" in signs,
+        "host": "host" in signs,
         "starved": node.is_starved,
         "stuck": level_of(task, task.typical, usual) == PROBLEM,
         "loop": is_loop_busy and node.spare_cpus > 0,
