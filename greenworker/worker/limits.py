@@ -119,6 +119,7 @@ class WorkerLimits:
             call_soon=worker.call_soon,
             lock=self.scheduler_lock,
             max_bytes=max(1, max_bytes),
+            ordered_tasks={task for task, each in self._limits.items() if any(one.keeps_order for one in each.keyed)},
         )
         return self._fair
 
@@ -276,7 +277,8 @@ class WorkerLimits:
             "timer": worker.timer,
             "clock": worker.clock,
             "call_soon": worker.call_soon,
-            "resume": lambda request: self._scheduler().resume(request),
+            "resume": lambda *requests: self._scheduler().resume(*requests),
+            "lock": self.scheduler_lock,
             "family": worker.family,
             "fair_tasks": {task for task, rule in self._fair_rules.items() if not rule.is_implied},
         }

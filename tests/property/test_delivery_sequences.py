@@ -243,9 +243,10 @@ class Sequence:
             clock=self.clock,
             call_soon=self.calls.append,
             resume=NOBODY,
+            lock=NOBODY,
             family="node",
         )
-        limit = parse_max_running(LATE, "1 per header tenant", lambda: None)
+        limit = parse_max_running(LATE, "2 per header tenant", lambda: None)
         places.limit(LATE, KeyedLimit(LATE, limit.key, count=limit.count))
         places._mark_full(SideQueue(QUEUE, LATE, limit.key.of(LATE, (), {}, {"tenant": "crowd"})))
         return places

@@ -39,6 +39,11 @@ class KeyedLimit:
         return self.rate is not None or self.breaker is not None
 
     @property
+    def keeps_order(self) -> bool:
+        """Whether the tasks of a key run one after the other, so that users rely on their order."""
+        return self.count == 1
+
+    @property
     def is_per_worker(self) -> bool:
         """Whether more workers would run more of its tasks, unless its breaker is open."""
         return (self.count == UNLIMITED or not self.shared_running) and (self.rate is None or not self.shared_rate)

@@ -144,13 +144,14 @@ class Scheduler:
                 self.remove(request)
             return requests
 
-    def resume(self, request: Request) -> None:
-        """End a request's suspension. Does nothing if it has been removed meanwhile."""
+    def resume(self, *requests: Request) -> None:
+        """End the suspension of some requests, all at once. Those that have been removed meanwhile are ignored."""
         with self._lock:
-            if request in self._claims:
-                self._answered.append(request)
-            elif request in self._suspended:
-                self._put_back(request)
+            for request in requests:
+                if request in self._claims:
+                    self._answered.append(request)
+                elif request in self._suspended:
+                    self._put_back(request)
             self.wake()
 
     def skip_stopped(self) -> None:

@@ -432,6 +432,7 @@ class Worker:
             "clock": world.clock,
             "call_soon": self.calls.append,
             "resume": self.resume,
+            "lock": threading.RLock(),
             "family": "family",
         }
         if "breaker" in self.reasons:
@@ -481,8 +482,8 @@ class Worker:
     def wake(self) -> None:
         self.scheduler.wake()
 
-    def resume(self, request: Request) -> None:
-        self.scheduler.resume(request)
+    def resume(self, *requests: Request) -> None:
+        self.scheduler.resume(*requests)
 
     @property
     def waiting(self) -> list[Request]:

@@ -16,7 +16,7 @@ import functools
 import heapq
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -77,8 +77,9 @@ class FairParking(Gate, Middleware):
         call_soon: Callable[[Callable[[], None]], None],
         lock: AbstractContextManager[Any],
         max_bytes: int,
+        ordered_tasks: Container[str] = (),
     ) -> None:
-        """``lock`` is the scheduler's. ``max_bytes`` bounds all buffers."""
+        """``lock`` is the scheduler's. ``max_bytes`` bounds all buffers. For ``ordered_tasks``, see gates/key_order."""
         self.queue = queue
         self.names = queue.rules
         self.parked: set[Flow] = set()  # those with messages in their side queues, or on the way there
@@ -91,6 +92,7 @@ class FairParking(Gate, Middleware):
         self._call_soon = call_soon
         self._lock = lock  # guards the queue, its flows and ``parked``
         self._max_bytes = max_bytes
+        self._ordered_tasks = ordered_tasks
         self._tasks = {rule.name: task for task, rule in queue.rules.items()}
         self._is_explicit = not all(rule.is_implied for rule in queue.rules.values())
         self._listed: set[SideQueue] = set()  # the side queues of these tasks, with those about to be listed
@@ -135,7 +137,8 @@ class FairParking(Gate, Middleware):
                 return False
         if flow.task in self._backlogged and len(flow.waiting) - flow.buffered >= LARGE_FLOW:
             self._park_excess(flow)  # or it would fill the prefetch until the next review
-        has_backlog = flow in self.parked and self._now() < flow.short_since + CAUGHT_UP_AFTER
+        has_caught_up = self._now() >= flow.short_since + CAUGHT_UP_AFTER and flow.task not in self._ordered_tasks
+        has_backlog = flow in self.parked and not has_caught_up
         if request.stopping is not None or not has_backlog or not self._can_park(flow):
             return False
         self._move(request, flow)
@@ -266,6 +269,8 @@ class FairParking(Gate, Middleware):
         with self._lock:
             requests = [each for each in flow.waiting if each not in self.queue.buffered]
             kept = min(max(MIN_BUFFER, flow.key.running), len(requests) // 2)
+            if flow.task in self._ordered_tasks and flow in self.parked:
+                kept = len(requests)  # they were suspended while later ones were parked
             for request in requests[:kept]:
                 self._buffer(request, flow)
             excess = [each for each in requests[kept:] if self._scheduler().remove(each)]

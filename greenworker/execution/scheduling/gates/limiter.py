@@ -11,6 +11,7 @@
   asks again once it has passed all other gates (``LastCheck``). Until then, this worker fetches no more of its key.
 * Under a limit without a key, tasks with ``fair`` wait in line and poll for a permit: in the one side queue of that
   limit, they would lose their turns.
+* With one permit for each key, the tasks of a key keep their order: see ``key_order``.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ import logging
 from collections import deque
 from collections.abc import Callable, Container, Sequence
 from concurrent.futures import Future
+from contextlib import AbstractContextManager
+from typing import Any
 from uuid import uuid4
 
 from greenworker.base.clock import Clock, Timer
@@ -36,6 +39,7 @@ from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.outcome import Failed
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.gates.base import Answer, Divert, Gate, Suspend
+from greenworker.execution.scheduling.gates.key_order import KeyOrder
 from greenworker.execution.scheduling.pacer import Batch
 from greenworker.execution.scheduling.side_queues.listing import SideQueueListing
 from greenworker.execution.scheduling.side_queues.queues import SideQueues
@@ -92,8 +96,11 @@ class FullKeys:
 
     def limit(self, task: str, limit: KeyedLimit) -> None:
         """Register that ``task`` is limited by ``limit``."""
-        if limit.key.kind == "header":
+        # A message that is set aside unread would overtake those of its key that wait in this worker.
+        if limit.key.kind == "header" and not limit.keeps_order:
             self._by_header[task] = limit
+        else:
+            self._by_header.pop(task, None)
 
     def get(self, side: SideQueue) -> FullKey | None:
         """Return the full key of a side queue, or None if a permit may be free."""
@@ -150,13 +157,14 @@ class Limiter(Gate, Middleware):
         timer: Timer,
         clock: Clock,
         call_soon: Callable[[Callable[[], None]], None],
-        resume: Callable[[Request], None],
+        resume: Callable[..., None],
+        lock: AbstractContextManager[Any],
         family: str,
         fair_tasks: Container[str] = (),
     ) -> None:
         """``family`` names who shares permits of scope "worker": this worker, or all workers of one supervisor.
 
-        ``resume`` is the scheduler's.
+        ``resume`` and ``lock`` are the scheduler's.
         """
         self._client = calls
         self._side_queues = side_queues
@@ -179,6 +187,7 @@ class Limiter(Gate, Middleware):
         self._retry_at = 0.0  # monotonic; after the store has failed
         self._reserved: deque[Permit] = deque()  # permits for the messages being fetched from a side queue
         self._full = FullKeys()
+        self._order = KeyOrder(resume, lock)
         self._sweep_offset = 0  # of the next full sweep, in the list of this limiter's side queues
         self._refresh: Callable[[], None] = lambda: None
 
@@ -258,12 +267,14 @@ class Limiter(Gate, Middleware):
         if self._waits_in_line(request):
             return self._poll(request, stats, batch.now)
         if request in self._denied:
-            return self._divert(self._denied[request])
+            return self._divert(self._denied[request], request)
         if request in self._given_up or (side := self._side(request)) is None:
             return None
-        if self._full.get(side) is not None:  # it queues behind the messages already waiting
-            return self._divert(side)
-        return self._suspend_to_ask(side, batch.now)
+        if self._order.is_behind(side, request):
+            return self._suspend_behind(side, request, batch.now)
+        if self._full.get(side) is not None or self._order.has_backlog(side):
+            return self._divert(side, request)  # it queues behind the messages already waiting
+        return self._suspend_to_ask(side, request, batch.now)
 
     def holds_common_permit(self, request: Request) -> bool:
         """Return whether a request has a permit for which the tasks of other keys wait in line."""
@@ -283,7 +294,7 @@ class Limiter(Gate, Middleware):
         full = self._full.get(side)
         if full is not None and (stats.asking or now < full.seen_at + POLL_INTERVAL):
             return PERMIT
-        return None if request in self._given_up else self._suspend_to_ask(side, now)
+        return None if request in self._given_up else self._suspend_to_ask(side, request, now)
 
     def _poll_again(self, side: SideQueue) -> None:
         """Let the next task claim a permit that was just released, but now and then let other workers poll first."""
@@ -297,7 +308,7 @@ class Limiter(Gate, Middleware):
     def acquire_last(self, request: Request, now: float) -> Answer:
         """See LastCheck."""
         side = self._given_up.get(request)
-        return None if side is None else self._suspend_to_ask(side, now)
+        return None if side is None else self._suspend_to_ask(side, request, now)
 
     def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
         self._unused_since.pop(request, None)
@@ -309,11 +320,26 @@ class Limiter(Gate, Middleware):
                 self._given_up[request] = permit.side
                 self._give_up(permit)
 
-    def _suspend_to_ask(self, side: SideQueue, now: float) -> Answer:
+    def _is_store_away(self, now: float) -> bool:
         oldest = min(list(itertools.islice(self._asked_at.values(), 1)), default=now)
-        if now < self._retry_at or now > oldest + ANSWER_TIMEOUT:
+        return now < self._retry_at or now > oldest + ANSWER_TIMEOUT
+
+    def _keeps_order(self, side: SideQueue) -> bool:
+        return self._by_name[side.task].keeps_order
+
+    def _suspend_to_ask(self, side: SideQueue, request: Request, now: float) -> Answer:
+        if self._is_store_away(now):
             return LIMIT_STORE  # it is not requeued: the broker may drop a message that is redelivered too often
+        if self._keeps_order(side) and not self._waits_in_line(request) and not self._order.is_behind(side, request):
+            self._order.line_up(side, request)
         return Suspend(PERMIT, functools.partial(self._ask, side), is_brief=True)
+
+    def _suspend_behind(self, side: SideQueue, request: Request, now: float) -> Answer:
+        """A Wait would also hold up the other keys, for a round trip to the store each time."""
+        if self._is_store_away(now):
+            return LIMIT_STORE
+        self._order.line_up(side, request)
+        return Suspend(PERMIT, lambda request: None)
 
     def _ask(self, side: SideQueue, request: Request) -> None:
         self._asked_at[request] = self._clock.monotonic()
@@ -337,6 +363,8 @@ class Limiter(Gate, Middleware):
             self._mark_full(side)
             self._denied[request] = side
         self._resume(request)
+        if request not in self._denied:
+            self._order.note_decided(request)
 
     def _keep(self, request: Request, permit: Permit) -> None:
         self._permits[request] = permit
@@ -347,7 +375,9 @@ class Limiter(Gate, Middleware):
         self._unused_since.pop(request, None)
         return self._permits.pop(request, None)
 
-    def _divert(self, side: SideQueue) -> Divert:
+    def _divert(self, side: SideQueue, request: Request) -> Divert:
+        if self._keeps_order(side):
+            self._order.note_leaving(side, request)
         self._check_soon(side)
         return Divert(side, functools.partial(self._check_soon, side))
 
@@ -369,6 +399,7 @@ class Limiter(Gate, Middleware):
 
     def on_release(self, request: Request) -> None:
         """Hand over the request's permit, if it has one."""
+        self._order.note_decided(request)
         if self._asked_at or self._denied or self._given_up:
             self._asked_at.pop(request, None)
             self._denied.pop(request, None)
@@ -417,6 +448,7 @@ class Limiter(Gate, Middleware):
     def _fetch_for(self, permits: Sequence[Permit]) -> None:
         """Fetch one message from the side queue for each permit, and release the unused permits. Runs in the loop."""
         side = permits[0].side
+        was_moving = self._side_queues.is_moving(side)
         self._reserved = deque(permits)
         try:
             while self._reserved and self._side_queues.fetch(side, len(self._reserved)):
@@ -428,7 +460,11 @@ class Limiter(Gate, Middleware):
                 self._release(permit)
         if unused:
             self._full.discard(side)
+            if not was_moving:
+                self._order.note_empty(side)
         else:
+            if self._keeps_order(side):
+                self._order.note_messages(side)
             self._check_soon(side)  # there may be more messages, and more permits
 
     def _release(self, permit: Permit) -> None:

@@ -106,7 +106,7 @@ class TimedLimiter(Limiter):
             return super().acquire_last(request, now)
         if request in self._confirmed or self._by_name[permit.side.task].breaker is None:
             return None
-        return self._suspend_to_ask(permit.side, now)
+        return self._suspend_to_ask(permit.side, request, now)
 
     def on_wait(self, request: Request) -> None:
         self._confirmed.discard(request)

@@ -87,6 +87,7 @@ def make_places(
         clock=clock,
         call_soon=call_soon,
         resume=resume,
+        lock=threading.RLock(),
         family="here",
     )
 
