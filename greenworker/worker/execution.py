@@ -266,6 +266,8 @@ class Execution:
         yield self.poison_detector  # a quarantined task may wait long, and must hold nothing
         if names := {task.name for task in self.app.tasks.values() if task.runs_one_at_a_time}:
             yield OneAtATimeGate(names, self._is_limited)
+        if self.host_limits is not None:
+            yield self._make_host_gate(self.host_limits)
         if self.database_gate is not None:
             yield self.database_gate
         yield from self.limits.limiters
@@ -320,6 +322,13 @@ class Execution:
         # Without sharing, a run counts as in the database until it ends, which says nothing about the load there.
         takes_turns = bool(worker.settings.worker.share_database_connections) and not is_as_in_celery
         return DatabaseGate(self._statistics, worker.clock, self._wake_scheduler, takes_turns=takes_turns)
+
+    def _make_host_gate(self, host_limits: HostLimits) -> Gate:
+        from greenworker.execution.scheduling.gates.hosts import HostGate  # most workers have no such limits
+
+        gate = HostGate(host_limits.waiting_calls, self._statistics, self._worker.clock, self._wake_scheduler)
+        host_limits.on_fewer_waiting(gate.on_fewer_waiting)
+        return gate
 
     def _make_statistics(self) -> Statistics:
         statistics = make_statistics(self._worker, self.limits.scheduler_lock)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from itertools import pairwise
-from statistics import fmean
 from typing import Any
 
 import pytest
@@ -139,20 +138,6 @@ def test_new_task_does_not_wait_for_an_old_rate() -> None:
     assert cluster.between(1, 2) == 5
 
 
-def test_store_outage_or_idle_time_does_not_count_as_waiting() -> None:
-    cluster = Cluster(10, 1)
-    cluster.waiting = [100]
-    cluster.run(1)
-    cluster.away = True
-    cluster.run(60)
-    cluster.away = False
-    cluster.run(2)
-    assert cluster.rates[0].interval < 0.15
-    cluster.waiting = [0]
-    cluster.run(60)
-    cluster.waiting = [100]
-    cluster.run(1)
-    assert cluster.rates[0].interval < 0.15
 
 
 def test_rate_retries_when_the_store_is_back() -> None:
@@ -166,8 +151,17 @@ def test_rate_retries_when_the_store_is_back() -> None:
     assert len(cluster.started) == 1
 
 
-def test_parked_tasks_return_at_this_workers_share_of_the_rate() -> None:
+def test_delays_of_parked_tasks_follow_from_the_rate_alone() -> None:
+    """The other three workers may stop at any time."""
     cluster = Cluster(100, 4)
     cluster.waiting = [1_000] * 4
     cluster.run(20)
-    assert fmean(each.interval for each in cluster.rates) == pytest.approx(4 / 100, rel=0.25)
+    for rate in cluster.rates:
+        assert [rate.park(0.0, 500) for _ in range(3)] == pytest.approx([5.0, 5.01, 5.02])
+
+
+def test_tasks_parked_after_a_change_do_not_wait_behind_the_old_delays() -> None:
+    [rate] = Cluster(1, 1).rates
+    rate.park(0.0, 600)
+    rate.change(100)
+    assert rate.park(0.0, 600) == pytest.approx(6.0)

@@ -9,10 +9,10 @@ A backlog belongs on the broker, where other workers can take it and autoscalers
   trace. On RabbitMQ it publishes them again once their queue is empty: other workers then lack work, and the order is
   kept.
 * RabbitMQ and kombu's transports cannot search. If tasks there wait for results and none finishes, their subtasks may
-  be behind the backlog, so the worker takes it.
-* Other tasks pass a rate-limited backlog of any length: each search goes on where the last one ended (see Cursor).
-  If the worker cannot search, if the messages do not show their name, or if all workers share the rate,
-  execution/scheduling/dispatch takes such a backlog instead.
+  be behind the backlog, so the worker takes it. It also takes a backlog for a limited host, so that other tasks pass.
+* Other tasks pass a backlog of any length that waits for a rate or a host: each search goes on where the last one ended
+  (see Cursor). If the worker cannot search, if the messages do not show their name, or if all workers share the rate,
+  execution/scheduling/dispatch takes a rate-limited backlog instead.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 
 from greenworker.broker.search import DEPTH, NAMELESS, Search, SearchResult
 from greenworker.execution.scheduling.scheduler import Backlog
-from greenworker.execution.scheduling.waits import RATE, SLOT
+from greenworker.execution.scheduling.waits import HOST, RATE, SLOT
 
 # Seconds of work. Nothing is returned below twice HOLD_TIME, so that an uneven rate does not send messages to and fro.
 HOLD_TIME = 2.0
@@ -112,7 +112,7 @@ class HeldQueue:
 
     held_since: float
     delivered_at: float
-    stalled: set[str] = field(default_factory=set)  # the task names that have stalled while waiting for results
+    taken: set[str] = field(default_factory=set)  # the task names whose backlog the worker takes, to get behind it
     excess_since: float | None = None
     republished_at: float = -math.inf
     found: int = 0  # the messages that a search has taken since the last review
@@ -259,9 +259,9 @@ class LookAhead:
         extra = 0
         for row in held:
             wanted = self._wanted(row)
-            if not can_release and self._is_stalled(row):
-                state.stalled.add(row.task)  # for the rest of this backlog, or each new subtask would stall it again
-            if row.task in state.stalled:
+            if not can_release and (row.held_by is HOST or self._is_stalled(row)):
+                state.taken.add(row.task)  # for the rest of this backlog, or each new subtask would stall it again
+            if row.task in state.taken:
                 wanted = max(wanted, MAX_LOOK_AHEAD)
             rooms.append(wanted - row.waiting)
             wait = row.held_by or SLOT
@@ -295,9 +295,9 @@ class LookAhead:
         """Plan to search for what could start. The next ``room`` messages of the queue come without that."""
         starting = [row for row in rows if row.held_by is None and row.waited < HELD_AFTER]
         stuck = [row for row in rows if row.waiting and row not in starting]
-        has_rate = any(row.held_by is RATE for row in stuck)
+        is_limited = any(row.held_by in (RATE, HOST) for row in stuck)
         wanted = free_slots
-        if has_rate and free_slots and not self._is_fixed:
+        if is_limited and free_slots and not self._is_fixed:
             wanted = max(free_slots, MIN_KEPT)  # Everything has to pass by search, and a few slots would stand idle.
         limit = min(MAX_FOUND, wanted - sum(row.waiting for row in starting))
         if limit <= 0 or all(row.held_by in {None, SLOT} for row in stuck):
@@ -306,7 +306,7 @@ class LookAhead:
         rooms |= {row.task: 0 for row in stuck if (row.task, row.queue) in plan.returns}  # those must come first
         if any(row.task in self._nameless for row in stuck):
             rooms[NAMELESS] = 0
-        skippable = frozenset(task for task, free in rooms.items() if has_rate and not free)
+        skippable = frozenset(task for task, free in rooms.items() if is_limited and not free)
         oldest = self._now - CURSOR_TIMEOUT
         self._cursors = {key: cursor for key, cursor in self._cursors.items() if cursor.searched_at > oldest}
         queue = rows[0].queue
@@ -340,8 +340,8 @@ class LookAhead:
             state.excess_since = self._now
         waited = self._now - state.excess_since
         if waited < REPUBLISH_AFTER:
-            # Long runs may all end together, and a stalled backlog was taken on purpose.
-            excess = [row for row in excess if row.waiting > row.running and row.task not in state.stalled]
+            # Long runs may all end together, and some backlogs were taken on purpose.
+            excess = [row for row in excess if row.waiting > row.running and row.task not in state.taken]
             if waited < HAND_BACK_AFTER or not excess or not can_hand_back():
                 return
         state.republished_at = self._now

@@ -1,0 +1,130 @@
+"""A backlog for a limited host waits unstarted, where it takes no slots and its time limits are not running."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+import pytest
+
+from tests.support import speed
+from tests.support.polling import wait_until
+from tests.support.programs import load_program
+from tests.support.scene import OpenScene, Scene
+from tests.support.servers.counting import CountingMailServer, CountingServer
+
+pytestmark = pytest.mark.full
+
+
+class Site(NamedTuple):
+    """``thirty`` and ``two`` take that many calls at once, ``paced`` five a second, and ``any`` and ``mail`` one."""
+
+    scene: Scene
+    thirty: CountingServer
+    two: CountingServer
+    paced: CountingServer
+    any: CountingServer
+    mail: CountingMailServer
+
+    def lines(self, tag: str, event: str) -> list[dict[str, Any]]:
+        return [line for line in self.scene.journal.lines() if (line["tag"], line["event"]) == (tag, event)]
+
+    def wait_for(self, count: int, tag: str, event: str) -> list[dict[str, Any]]:
+        wait_until(lambda: len(self.lines(tag, event)) >= count, 60.0, f"{count} of {event}")
+        return self.lines(tag, event)
+
+    def most_in_slots(self, tag: str) -> int:
+        running = most = 0
+        for line in self.scene.journal.lines():
+            if line["tag"] == tag:
+                running += 1 if line["event"] == "start" else -1
+                most = max(most, running)
+        return most
+
+
+@pytest.fixture(scope="module", params=["redis", "rabbitmq"])
+def site(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[Site]:
+    """It has the two examples of the README, with a soft limit."""
+    with (
+        CountingServer() as thirty,
+        CountingServer() as two,
+        CountingServer() as paced,
+        CountingServer() as any_host,
+        CountingMailServer() as mail,
+    ):
+        scene = open_module_scene(request.param, results="redis")
+        sections = {
+            "worker": {"concurrency": 100, "children": 8},
+            "task tests.webhook": {"isolation": "green", "soft_time_limit": "7s"},
+            "task tests.patient": {"isolation": "green"},
+            "task tests.parent": {"isolation": "green"},
+            f"host {thirty.host}": {"max_running": 30, "running_scope": "cluster"},
+            f"host {two.host}": {"max_running": 2},
+            f"host {paced.host}": {"rate_limit": "5/s"},
+            f"host {mail.host}": {"max_running": 1},
+            "host 127.*": {"max_running": 1},
+        }
+        (scene.folder / "project.py").write_text(load_program("host_limits/backlog"))
+        environ = {"BROKER": scene.url, "BACKEND": scene.results_url}
+        with scene.worker(app="project:app", environ=environ, **sections):
+            yield Site(scene, thirty, two, paced, any_host, mail)
+
+
+@pytest.fixture
+def tag() -> str:
+    return uuid4().hex
+
+
+def test_no_task_reaches_its_soft_limit_and_the_host_stays_busy(site: Site, tag: str) -> None:
+    site.scene.send("webhook", tag, f"{site.thirty.url}/{tag}/slow/2", count=300)
+    site.scene.send("other", "passing")
+    site.wait_for(1, "passing", "end")
+    passed = 300 - len(site.lines(tag, "start"))
+    late = sum(line["is_late"] for line in site.wait_for(300, tag, "end"))
+    starts = site.thirty.counts.starts[tag]
+    use = (300 * 2 / 30) / (starts[-1] + 2 - starts[0])
+    print(f"{late} late, {site.most_in_slots(tag)} in slots, {use:.3f} of the limit, {passed} were passed")
+    assert late == 0
+    assert site.thirty.counts.peaks[tag] == 30
+    assert passed > 100
+    speed.at_least(use, 0.9, "share of the host's limit that is used")
+
+
+def test_host_that_answers_fast_stays_busy(site: Site, tag: str) -> None:
+    """Its waiting calls last for less than the time between two of the scheduler's checks."""
+    site.scene.send("webhook", tag, f"{site.two.url}/{tag}/slow/0.02", count=300)
+    site.wait_for(300, tag, "end")
+    starts = site.two.counts.starts[tag]
+    print(f"{starts[-1] - starts[0]:.2f} s, {site.most_in_slots(tag)} in slots")
+    assert site.most_in_slots(tag) < 50
+
+
+def test_five_seconds_of_a_rate_wait_in_the_slots(site: Site, tag: str) -> None:
+    site.scene.send("patient", tag, f"{site.paced.url}/{tag}/slow/0", count=70)
+    site.wait_for(70, tag, "end")
+    starts = site.paced.counts.starts[tag]
+    print(f"{starts[-1] - starts[0]:.2f} s, {site.most_in_slots(tag)} in slots")
+    assert 20 < site.most_in_slots(tag) < 40
+    speed.at_most(starts[-1] - starts[0], 69 / 5 / 0.9, "seconds for 70 calls")
+
+
+def test_tasks_in_children_are_held_too(site: Site, tag: str) -> None:
+    """The children are warm by the second half."""
+    site.scene.send("other", "warm", f"{site.any.url}/warm/slow/0.2", count=8)
+    site.wait_for(8, "warm", "end")
+    site.scene.send("other", tag, f"{site.two.url}/{tag}/slow/0.5", count=24)
+    site.wait_for(12, tag, "end")
+    assert len(site.lines(tag, "start")) - len(site.lines(tag, "end")) < 8
+    site.wait_for(24, tag, "end")
+
+
+def test_section_with_a_wildcard_holds_no_task(site: Site, tag: str) -> None:
+    site.scene.send("patient", tag, f"{site.any.url}/{tag}/slow/0.2", count=40)
+    site.wait_for(40, tag, "end")
+    assert site.most_in_slots(tag) > 25
+
+
+def test_parent_with_an_open_call_gets_its_held_subtask(site: Site, tag: str) -> None:
+    site.scene.call("parent", tag, site.mail.host).get(timeout=40)
+    site.wait_for(6, tag, "end")
