@@ -138,8 +138,6 @@ def test_new_task_does_not_wait_for_an_old_rate() -> None:
     assert cluster.between(1, 2) == 5
 
 
-
-
 def test_rate_retries_when_the_store_is_back() -> None:
     cluster = Cluster(100, 1)
     cluster.away = True

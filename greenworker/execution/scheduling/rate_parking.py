@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import functools
 import hashlib
-
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
@@ -55,7 +54,7 @@ class RateBacklog:
 
 
 class RateParking(Middleware):
-    """Runs in the consumer loop, except for its hooks. ``names`` has its tasks, by the ``task`` of their side queues."""
+    """Runs in the consumer loop, except for its hooks. ``names`` maps the ``task`` of side queues to task names."""
 
     def __init__(
         self,

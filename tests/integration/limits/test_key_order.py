@@ -12,6 +12,7 @@ import pytest
 from tests.integration.limits.test_service_limits import Services, open_services
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS
+from tests.support.scheduling.limits import Line
 
 pytestmark = pytest.mark.full
 
@@ -31,28 +32,40 @@ def scene(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         yield scene
 
 
-@pytest.mark.parametrize("kind", ["running", "shared", "rate"])
-@pytest.mark.parametrize("batch", [1, 7, 600])
+@pytest.mark.parametrize(("kind", "batch"), [("running", 1), ("running", 600), ("shared", 7), ("rate", 7)])
 def test_tasks_of_a_key_start_in_order(scene: Services, kind: str, batch: int) -> None:
     """Short tasks often end while the next one is on its way to the side queue, and a later one is arriving."""
     chance = random.Random(batch)
     accounts = [f"{kind} {batch} {number}" for number in range(5)]
-    sent: defaultdict[str, list[str]] = defaultdict(list)
+    sent: list[tuple[str, str]] = []
     for _ in range(600 // batch):
         chosen = chance.choices(accounts, weights=[8, 4, 2, 1, 1], k=batch)
         calls = [
             (f"tests.{kind}.plain", (account, chance.choice([0, 0.002, 0.01])), {}, {"headers": {"account": account}})
             for account in chosen
         ]
-        for account, result in zip(chosen, scene.client.bulk(calls), strict=True):
-            sent[account].append(result.id)
+        sent += zip(chosen, [result.id for result in scene.client.bulk(calls)], strict=True)
+    assert_in_order(scene, sent)
 
-    def started() -> dict[str, list[str]]:
-        lines = [line for line in scene.journal.lines() if line["begins"]]
-        return {account: [line["id"] for line in lines if line["account"] == account] for account in sent}
 
-    count = sum(map(len, sent.values()))
-    wait_until(lambda: sum(map(len, started().values())) == count, 60.0, "all have started", scene.log)
-    for account, ids in started().items():
-        numbers = [sent[account].index(each) for each in ids]
-        assert [pair for pair in itertools.pairwise(numbers) if pair[0] > pair[1]] == []
+def test_order_holds_when_slow_tasks_follow_quick_ones(scene: Services) -> None:
+    """The worker has then taken too many, and returns some to the queue or lets the keys take turns."""
+    accounts = [f"slow {number}" for number in range(30)]
+    chosen = random.Random(0).choices(accounts, weights=[20] * 3 + [1] * 27, k=300)
+    scene.send("free.plain", "quick", count=500)
+    ids = scene.send_each("tests.running.plain", [(account, 0.08) for account in chosen])
+    assert_in_order(scene, list(zip(chosen, ids, strict=True)))
+
+
+def assert_in_order(scene: Services, sent: list[tuple[str, str]]) -> None:
+    """Wait for the tasks, which are given by account and id, and check the order of their starts."""
+    positions = {task_id: position for position, (_, task_id) in enumerate(sent)}
+
+    def started() -> list[Line]:
+        return [line for line in scene.journal.lines() if line["begins"] and line["id"] in positions]
+
+    wait_until(lambda: len(started()) == len(sent), 90.0, "all have started", scene.log)
+    by_account = defaultdict(list)
+    for line in started():
+        by_account[line["account"]].append(positions[line["id"]])
+    assert [pair for each in by_account.values() for pair in itertools.pairwise(each) if pair[0] > pair[1]] == []

@@ -185,7 +185,7 @@ FEATURES = {
     "cluster_rate": Feature(
         {"rate_limit": "30/s", "rate_scope": "cluster"},
         lambda scene: has_rate(scene.starts(), 30),
-        worker={"deferred_limit": 10, "concurrency": 8},  # so that the rate holds the tasks back, and not the slots
+        worker={"concurrency": 8},  # so that the rate holds the tasks back, and not the slots
     ),
     "breaker": Feature(
         {
@@ -231,8 +231,11 @@ def scene(condition: str, tmp_path: Path, request: pytest.FixtureRequest) -> Ite
         yield scene
 
 
-# A delay on Redis needs no other key, and the one side queue of a pause fits under the limit.
-NEVER_REFUSED = {*product(["cluster_rate", "eta", "debounce"], ["redis_permission"]), ("pause", "queue_limit")}
+# A delay on Redis needs no other key, and the one side queue of a pause or a rate fits under the limit.
+NEVER_REFUSED = {
+    *product(["eta", "debounce"], ["redis_permission"]),
+    *product(["pause", "cluster_rate"], ["queue_limit"]),
+}
 CASES = quick_only(product(FEATURES, CONDITIONS), ("max_running", "alarm"), ("key_rate", "full_broker"))
 
 

@@ -2,8 +2,8 @@
 
 Rules:
 
-* No task of a name starts while more of its calls wait for a host than that host's ``max_running``, or than WAITING_TIME
-  of its rate. That many keep the host busy until the next tasks have made their calls.
+* No task of a name starts while more of its calls wait for a host than that host's ``max_running``, or than
+  WAITING_TIME of its rate. That many keep the host busy until the next tasks have made their calls.
 * A task with an open call may wait for a held subtask, and so keep the waiting calls from ever going ahead. So if they
   stand still while a task of this worker waits for results, the held tasks start. A rate alone cannot stand still.
 """

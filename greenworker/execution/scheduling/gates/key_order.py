@@ -18,7 +18,7 @@ from greenworker.execution.request import Request
 
 
 class KeyOrder:
-    """A key is identified by its side queue. Call the first four methods with the scheduler's lock, as a gate has."""
+    """A key is identified by its side queue. The first four methods are for a gate, with the scheduler's lock."""
 
     def __init__(self, resume: Callable[..., None], lock: AbstractContextManager[Any]) -> None:
         """``resume`` and ``lock`` are the scheduler's."""

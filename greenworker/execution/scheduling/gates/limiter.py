@@ -270,11 +270,14 @@ class Limiter(Gate, Middleware):
             return self._divert(self._denied[request], request)
         if request in self._given_up or (side := self._side(request)) is None:
             return None
+        return self._ask_in_turn(side, request, batch.now)
+
+    def _ask_in_turn(self, side: SideQueue, request: Request, now: float) -> Answer:
         if self._order.is_behind(side, request):
-            return self._suspend_behind(side, request, batch.now)
+            return self._suspend_behind(side, request, now)
         if self._full.get(side) is not None or self._order.has_backlog(side):
             return self._divert(side, request)  # it queues behind the messages already waiting
-        return self._suspend_to_ask(side, request, batch.now)
+        return self._suspend_to_ask(side, request, now)
 
     def holds_common_permit(self, request: Request) -> bool:
         """Return whether a request has a permit for which the tasks of other keys wait in line."""
