@@ -138,6 +138,16 @@ def test_new_task_does_not_wait_for_an_old_rate() -> None:
     assert cluster.between(1, 2) == 5
 
 
+def test_lowered_rate_does_not_use_the_starts_that_the_old_one_has_left() -> None:
+    cluster = Cluster(100, 1)
+    cluster.waiting = [1_000]
+    cluster.run(2)
+    before = len(cluster.started)
+    cluster.rates[0].change(1 / 60)
+    cluster.run(10)
+    assert len(cluster.started) - before <= 1
+
+
 def test_rate_retries_when_the_store_is_back() -> None:
     cluster = Cluster(100, 1)
     cluster.away = True

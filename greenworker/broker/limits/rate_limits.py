@@ -181,6 +181,7 @@ class SharedRate(Rate):
         self._call_soon = call_soon
         self._on_granted = on_granted
         self._starts: deque[float] = deque()  # granted and not yet taken
+        self._granted_rate = rate  # that of those starts
         self._taken = 0  # since one was last left unused, which is lost to all workers
         self._ask_at = 0.0  # infinite while a question is on its way
 
@@ -194,6 +195,9 @@ class SharedRate(Rate):
 
     def delay(self, now: float, waiting: int) -> float:
         starts = self._starts
+        if self._granted_rate != self.rate:  # not in ``change``, which may run between this method and ``take``
+            self._granted_rate = self.rate
+            starts.clear()
         while starts and starts[0] < now - max(HORIZON, LATE_SHARE / self.rate):
             starts.popleft()
             self._taken = 0

@@ -32,7 +32,7 @@ def scene(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     priorities = {"queue celery": {"max_priority": 9}} if request.param == "rabbitmq" else {}
     sections = {**recipe("25/s"), **hourly, **priorities}
     with open_services(tmp_path_factory.mktemp("rates"), request, request.param, **sections) as scene:
-        scene.start("one", "two")
+        scene.start("one", "two", worker={"concurrency": 20}, task={"isolation": "green"})
         yield scene
 
 

@@ -14,7 +14,7 @@ from tests.support.polling import wait_until
 from tests.support.scene import BROKERS
 from tests.support.scheduling.limits import Line
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.environment("scene")]
 
 SECTIONS = {
     "limit tests.running.*": {"max_running": "1 per argument account"},
