@@ -131,6 +131,7 @@ class Execution:
         self.running = worker.engine.running(worker.ledger, worker.pool, self._settler)
         self.limits = WorkerLimits(worker, self._settler, lambda: self.tasks.scheduler)
         self.fair = self.limits.make_fair(self._divert, self.prefetch_bytes // 2)
+        self._rate_parking = self.limits.make_rate_parking(self._divert, self.prefetch_bytes // 2)
         self.task_controls = TaskControls(
             app,
             side_queues=self.limits.side_queues,
@@ -265,6 +266,8 @@ class Execution:
         yield self.poison_detector  # a quarantined task may wait long, and must hold nothing
         if names := {task.name for task in self.app.tasks.values() if task.runs_one_at_a_time}:
             yield OneAtATimeGate(names, self._is_limited)
+        if self.host_limits is not None:
+            yield self._make_host_gate(self.host_limits)
         if self.database_gate is not None:
             yield self.database_gate
         yield from self.limits.limiters
@@ -288,6 +291,8 @@ class Execution:
         yield self.poison_detector
         if self.fair is not None:
             yield self.fair
+        if self._rate_parking is not None:
+            yield self._rate_parking
         yield from self.limits.limiters
         if self.host_limits is not None:
             yield self.host_limits.middleware
@@ -317,6 +322,13 @@ class Execution:
         # Without sharing, a run counts as in the database until it ends, which says nothing about the load there.
         takes_turns = bool(worker.settings.worker.share_database_connections) and not is_as_in_celery
         return DatabaseGate(self._statistics, worker.clock, self._wake_scheduler, takes_turns=takes_turns)
+
+    def _make_host_gate(self, host_limits: HostLimits) -> Gate:
+        from greenworker.execution.scheduling.gates.hosts import HostGate  # most workers have no such limits
+
+        gate = HostGate(host_limits.waiting_calls, self._statistics, self._worker.clock, self._wake_scheduler)
+        host_limits.on_fewer_waiting(gate.on_fewer_waiting)
+        return gate
 
     def _make_statistics(self) -> Statistics:
         statistics = make_statistics(self._worker, self.limits.scheduler_lock)
@@ -415,6 +427,7 @@ class Execution:
             deferred_bytes=self.prefetch_bytes // 2,  # leave room for the other messages
             can_park=self.app.publisher.can_park,
             park_for_turn=None if self.fair is None else self.fair.park,
+            rate_parking=self._rate_parking,
         )
 
     def _make_set_aside(self) -> Callable[[Delivery], bool] | None:

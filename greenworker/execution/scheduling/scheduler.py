@@ -23,7 +23,7 @@ from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.gates.base import Divert, Gate, Suspend
 from greenworker.execution.scheduling.pacer import CHECK_INTERVAL, Batch, Pacer, StartBatch
-from greenworker.execution.scheduling.queue import QueueOrder, WaitingQueue
+from greenworker.execution.scheduling.queue import Lane, QueueOrder, WaitingQueue
 from greenworker.execution.scheduling.stats import Statistics, TaskRun, TaskStats
 from greenworker.execution.scheduling.waits import LOOP, RATE, SLOT, Wait
 from greenworker.pool.base import Job, Pool
@@ -144,13 +144,14 @@ class Scheduler:
                 self.remove(request)
             return requests
 
-    def resume(self, request: Request) -> None:
-        """End a request's suspension. Does nothing if it has been removed meanwhile."""
+    def resume(self, *requests: Request) -> None:
+        """End the suspension of some requests, all at once. Those that have been removed meanwhile are ignored."""
         with self._lock:
-            if request in self._claims:
-                self._answered.append(request)
-            elif request in self._suspended:
-                self._put_back(request)
+            for request in requests:
+                if request in self._claims:
+                    self._answered.append(request)
+                elif request in self._suspended:
+                    self._put_back(request)
             self.wake()
 
     def skip_stopped(self) -> None:
@@ -226,6 +227,10 @@ class Scheduler:
     def in_line(self) -> int:
         """The number of requests that wait, without the suspended ones."""
         return self._queue.length
+
+    def lane_of(self, request: Request) -> Lane:
+        """Return the queue and the priority with which a request waits."""
+        return self._queue.lane_of(request)
 
     def waits_for(self, request: Request) -> Wait | None:
         """Return what a request waits for, or None if it is not waiting here."""
