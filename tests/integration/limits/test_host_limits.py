@@ -54,7 +54,7 @@ def site(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
             "host 127.*": {"max_running": 1},
             f"host {two.host}": {"max_running": 2},
             f"host {other.host}": {"max_running": 2},
-            f"host {paced.host}": {"rate_limit": "20/s"},
+            f"host {paced.host}": {"rate_limit": "20/s", "max_running": ""},
             f"host {mail.host}": {"max_running": 2, "rate_limit": "20/s"},
             "task tests.*": {"soft_time_limit": "25s"},
             "task tests.long_*": {"soft_time_limit": "55s"},
@@ -415,6 +415,26 @@ def test_the_processes_of_a_worker_and_its_shared_hosts_count_together(open_scen
         assert server.host in json.loads(top.stdout)["host_waits"]
         starts = server.counts.starts[tag]
         assert all(later - earlier > 0.1 for earlier, later in pairwise(starts[::10]))
+
+
+@FULL
+@places
+@pytest.mark.parametrize("shared", ["max_running", "rate_limit"])
+def test_a_narrow_section_keeps_the_limit_that_its_host_shares_with_others(open_scene, place, shared, tag) -> None:
+    scene = open_scene("redis", results="redis")
+    wide, narrow = {"max_running": 3}, {"rate_limit": "1000/s"}
+    if shared == "rate_limit":
+        wide, narrow = {"rate_limit": "10/s"}, {"max_running": 20}
+    sections = {"host *": {**wide, "shared": "yes"}, "host localhost": narrow}
+    with CountingServer() as server, worker(scene, "-P", "gevent", "-c", "4", **sections):
+        urls = [f"http://{name}:{server.server_port}/{tag}/stream/0.2" for name in ("localhost", "127.0.0.1")]
+        ids = scene.send_each(place, [("in_parallel", "urllib", url, 12) for url in urls])
+        assert outcomes(scene, ids) == [["ok"] * 12] * 2
+    starts = server.counts.starts[tag]
+    if shared == "rate_limit":
+        assert starts[-1] - starts[0] > 2.0  # each host alone would need 1.1 s
+    else:
+        assert server.counts.peaks[tag] == 3
 
 
 @FULL

@@ -14,6 +14,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -34,6 +35,7 @@ RESEND_DELAY = 0.05
 STOP_TIMEOUT = 5.0
 
 type Job = Callable[[], object]
+type LineKey = tuple[str, bool, bool]  # a limit's key, and whether the line has its max_running and its rate
 # Takes a limit, and a function with which any thread can have a job run before the line advances
 type MakeLine = Callable[[HostLimit, Callable[[Job], None]], Line]
 
@@ -57,7 +59,7 @@ class Arbiter:
         self._thread = LoopThread("host-limits", self._serve)
         self._jobs: deque[Job] = deque()
         self._is_woken = False
-        self._lines: dict[str, Line] = {}
+        self._lines: dict[LineKey, Line] = {}
         self._changed: set[Line] = set()
         self._timers = LineTimers()
         self._calls: dict[ChildLink | None, dict[int, Call]] = {None: {}}  # by caller; None is this process
@@ -147,7 +149,8 @@ class Arbiter:
             run = None if run_id == RUN_ENDED else (caller, run_id)
             limit = self._rules.find(host)
             assert limit is not None
-            call = Call(caller, number, host, task_name, self._line(limit), run, time.monotonic(), *flags)
+            line = self._line(limit._replace(rate=None) if limit.rate_key else limit)
+            call = Call(caller, number, host, task_name, line, run, time.monotonic(), *flags)
             calls[number] = call
             self.waits.on_arrival(host, limit)
             self.backlog.change(task_name, limit, +1)
@@ -166,15 +169,16 @@ class Arbiter:
             self._end(calls.pop(number))
 
     def _line(self, limit: HostLimit) -> Line:
-        if limit.key not in self._lines:
-            self._lines[limit.key] = self._make_line(limit, partial(self._post_for_line, limit.key))
-        return self._lines[limit.key]
+        key = limit.key, bool(limit.max_running), limit.rate is not None
+        if key not in self._lines:
+            self._lines[key] = self._make_line(limit, partial(self._post_for_line, key))
+        return self._lines[key]
 
-    def _post_for_line(self, key: str, job: Job) -> None:
+    def _post_for_line(self, key: LineKey, job: Job) -> None:
         """This takes the key, because with the line it would make a cycle, and a crawler drops lines by thousands."""
         self._post(partial(self._run_for_line, key, job))
 
-    def _run_for_line(self, key: str, job: Job) -> None:
+    def _run_for_line(self, key: LineKey, job: Job) -> None:
         job()
         if key in self._lines:  # a rate's reply may come after the last call has given up
             self._changed.add(self._lines[key])
@@ -190,15 +194,35 @@ class Arbiter:
 
     def _end(self, call: Call) -> None:
         self._unread.discard(call)
-        if call.line.remove(call):
-            self._end_wait(call, time.monotonic())
-        self._changed.add(call.line)
+        for entry in filter(None, (call, call.for_rate)):
+            if entry.line.remove(entry):
+                self._end_wait(entry, time.monotonic())
+            self._changed.add(entry.line)
+
+    def _on_turn(self, call: Call, now: float) -> None:
+        """Let a call start, unless it has yet to wait for a rate that has a line of its own."""
+        limit = self._rules.find(call.host)
+        assert limit is not None
+        if limit.rate_key and call.line.rate is None:
+            self._leave_enclosing(call)  # a rate alone never stands still
+            line = self._line(limit._replace(key=limit.rate_key, max_running=0))
+            call.for_rate = replace(call, line=line, counts_as_running=False, enclosing=set())
+            self._enqueue(call.for_rate, ())
+            return
+        self._end_wait(call, now)
+        if isinstance(call.caller, ChildLink):
+            call.caller.unsent.append(call.number)
+        else:
+            self.gate.on_granted(call.number)
 
     def _end_wait(self, call: Call, now: float) -> None:
         self.waits.on_departure(call.host, now - call.asked_at)
         limit = self._rules.find(call.host)
         assert limit is not None
         self.backlog.change(call.task_name, limit, -1)
+        self._leave_enclosing(call)
+
+    def _leave_enclosing(self, call: Call) -> None:
         while call.enclosing:
             other = call.enclosing.pop()
             other.nested_waits -= 1
@@ -218,13 +242,9 @@ class Arbiter:
         while self._changed:
             line = self._changed.pop()
             for call in line.advance(now):
-                self._end_wait(call, now)
                 if line.running.get(call) is False:
                     self._warn_of_excess(call.host)
-                if isinstance(call.caller, ChildLink):
-                    call.caller.unsent.append(call.number)
-                else:
-                    self.gate.on_granted(call.number)
+                self._on_turn(call, now)
             self._timers.add(line)
         if self.requests is not None:
             self._send_at = self.requests.send(now)

@@ -40,6 +40,7 @@ class Call:
     may_serve_any_run: bool = False  # its thread may be in a global pool, whichever run has started it
     enclosing: set[Call] = field(default_factory=set)  # while it waits
     nested_waits: int = 0  # the waiting calls that it encloses
+    for_rate: Call | None = None  # its entry in the line of a rate with a key of its own, once it has a place
 
 
 class Line:

@@ -17,13 +17,18 @@ CACHED_HOSTS = 10_000
 
 
 class HostLimit(NamedTuple):
-    """The limits of the calls that have the same ``key``. ``max_running`` is 0 if any number may run at once."""
+    """The limits of the calls that have the same ``key``. ``max_running`` is 0 if any number may run at once.
+
+    With a ``rate_key``, the rate counts another set of calls than ``max_running`` does. ``section`` has each limit's
+    scope and burst, and ``pattern`` is that of the more specific section from which a limit comes.
+    """
 
     key: str
     max_running: int
     rate: float | None
     section: HostSettings
     pattern: str
+    rate_key: str = ""
 
 
 class HostRules:
@@ -33,6 +38,9 @@ class HostRules:
         self._sections = sections
         most_specific_first = sorted(sections, key=_specificity, reverse=True)
         self._rules = [(*_normalize(pattern), pattern) for pattern in most_specific_first]
+        # Otherwise both limits of a host count the calls to that one name, whichever sections they come from.
+        has_other_keys = any(sections[pattern].shared or port for _, port, pattern in self._rules)
+        self._counts_apart = has_other_keys and len(sections) > 1
         self.find = functools.lru_cache(CACHED_HOSTS)(self._find)
 
     def sections_for(self, host: str) -> MatchingSections[HostSettings]:
@@ -56,7 +64,9 @@ class HostRules:
         if rate is None or not rate.rate:
             return running._replace(rate=None)
         section = replace(rate.section, max_running=running.max_running, running_scope=running.section.running_scope)
-        return running._replace(rate=rate.rate, section=section)
+        pattern = min(running.pattern, rate.pattern, key=matching.patterns.index)
+        rate_key = rate.key if self._counts_apart else ""
+        return HostLimit(running.key, running.max_running, rate.rate, section, pattern, rate_key)
 
     def _limit(self, host: str, pattern: str | None) -> HostLimit | None:
         if pattern is None:

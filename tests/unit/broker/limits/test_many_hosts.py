@@ -141,6 +141,20 @@ def test_the_line_of_an_idle_host_is_freed_without_the_garbage_collector(rules, 
             gc.enable()
 
 
+def test_a_call_that_gives_up_while_it_waits_for_a_shared_rate_frees_its_place():
+    def make_line(limit, call_soon):
+        return Line(limit.max_running, limit.rate and TokenBucket(limit.rate), None)
+
+    sections = {"*": HostSettings(rate_limit="1/h", shared=True), "api.test": HostSettings(max_running=1)}
+    with running(Arbiter(HostRules(sections), make_line, call, None)) as arbiter:
+        arbiter.gate.wait("other.test:443").end()  # the only start of this hour
+        ask(arbiter, 0, "api.test:443", "shop.sync")
+        wait_until(lambda: arbiter.backlog.of("shop.sync"))
+        arbiter.gate._send((END, -1))
+        wait_until(lambda: not arbiter.backlog.of("shop.sync"))
+        wait_until(lambda: len(arbiter._lines) == 1, 10.0, "only the line of the rate is left")
+
+
 def test_the_waiting_calls_of_a_task_name_are_counted_for_sections_without_wildcards(rules):
     fallen = []
     with running(Arbiter(rules, lambda limit, call_soon: Line(1, None, None), call, None)) as arbiter:
