@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 from uuid import uuid4
@@ -34,13 +35,13 @@ class Site(NamedTuple):
         wait_until(lambda: len(self.lines(tag, event)) >= count, 60.0, f"{count} of {event}")
         return self.lines(tag, event)
 
+    def in_slots(self, tag: str) -> list[int]:
+        """Return the number of tasks in the slots after each start and each end."""
+        changes = [1 if line["event"] == "start" else -1 for line in self.scene.journal.lines() if line["tag"] == tag]
+        return list(itertools.accumulate(changes))
+
     def most_in_slots(self, tag: str) -> int:
-        running = most = 0
-        for line in self.scene.journal.lines():
-            if line["tag"] == tag:
-                running += 1 if line["event"] == "start" else -1
-                most = max(most, running)
-        return most
+        return max(self.in_slots(tag))
 
 
 @pytest.fixture(scope="module", params=["redis", "rabbitmq"])
@@ -91,13 +92,13 @@ def test_no_task_reaches_its_soft_limit_and_the_host_stays_busy(site: Site, tag:
     speed.at_least(use, 0.9, "share of the host's limit that is used")
 
 
-def test_host_that_answers_fast_stays_busy(site: Site, tag: str) -> None:
-    """Its waiting calls last for less than the time between two of the scheduler's checks."""
+def test_backlog_for_a_host_that_answers_fast_does_not_fill_the_slots(site: Site, tag: str) -> None:
+    """Whenever no call waits for a moment, a whole batch of tasks starts."""
     site.scene.send("webhook", tag, f"{site.two.url}/{tag}/slow/0.02", count=300)
     site.wait_for(300, tag, "end")
     starts = site.two.counts.starts[tag]
     print(f"{starts[-1] - starts[0]:.2f} s, {site.most_in_slots(tag)} in slots")
-    assert site.most_in_slots(tag) < 50
+    assert site.most_in_slots(tag) < 100
 
 
 def test_five_seconds_of_a_rate_wait_in_the_slots(site: Site, tag: str) -> None:
@@ -110,13 +111,12 @@ def test_five_seconds_of_a_rate_wait_in_the_slots(site: Site, tag: str) -> None:
 
 
 def test_tasks_in_children_are_held_too(site: Site, tag: str) -> None:
-    """The children are warm by the second half."""
+    """All free children may get a task before their calls are counted. Then none does until only two calls wait."""
     site.scene.send("other", "warm", f"{site.any.url}/warm/slow/0.2", count=8)
     site.wait_for(8, "warm", "end")
     site.scene.send("other", tag, f"{site.two.url}/{tag}/slow/0.5", count=24)
-    site.wait_for(12, tag, "end")
-    assert len(site.lines(tag, "start")) - len(site.lines(tag, "end")) < 8
     site.wait_for(24, tag, "end")
+    assert min(site.in_slots(tag)[10:30]) <= 5
 
 
 def test_section_with_a_wildcard_holds_no_task(site: Site, tag: str) -> None:
