@@ -26,7 +26,7 @@ CPU_BOUND = 0.8  # of one CPU
 
 # What the side queues of timed limits and of ``fair`` add to a task's name
 IN_TURNS = " in turns"
-LIMIT_SUFFIX = re.compile(rf"(({IN_TURNS})? per (task|(header|argument) \S+)| at its rate)$")
+LIMIT_SUFFIX = re.compile(rf"(({IN_TURNS})? per (task|(host of )?(header|argument) \S+)| at its rate)$")
 BY_KEY = "greenworker queues --by-key shows whose they are"
 
 # The bottleneck and its fix, by what a node says that the tasks wait for

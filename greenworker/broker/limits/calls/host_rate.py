@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from greenworker.base.clock import Clock
 from greenworker.broker.limits.calls.store_requests import Question, StoreRequests
@@ -27,11 +26,11 @@ class HostRate(SharedRate):
         self._requests = requests
         self._was_refused = False
 
-    def _ask(self, wanted: int, *details: Any) -> None:
+    def _ask(self, wanted: int) -> None:
         def on_reply(results: list[Starts] | None) -> None:
             starts = None if results is None else results[0]
             self._was_refused = starts is not None and not starts.count
-            self._call_soon(partial(self._on_reply, starts, wanted, *details))
+            self._call_soon(partial(self._on_reply, starts, wanted))
 
         question = Question([StartsClaim(self._name, self.rate, wanted, self.burst)], on_reply)
         self._call_soon(partial(self._requests.ask, question, is_repeat=self._was_refused))

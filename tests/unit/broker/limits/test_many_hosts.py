@@ -23,6 +23,7 @@ from greenworker.broker.limits.rate_limits import TokenBucket
 from greenworker.broker.limits.store import LimitStoreOptions, PermitClaim
 from greenworker.broker.sqlite.limits import SqliteLimits
 from greenworker.settings import load_settings
+from greenworker.settings.named import HostSettings
 from tests.support.polling import wait_until
 
 
