@@ -35,7 +35,7 @@ def load(tmp_path, text):
         ("SHOP.test.:80", ("shop.test", 4, None)),
         ("db.internal:80", None),
         ("api.example.org:443", ("*.example.org", 8, None)),
-        ("api.example.org:8443", ("api.example.org:8443", 0, 2.0)),
+        ("api.example.org:8443", ("*.example.org", 8, 2.0)),  # each limit from its own section
         ("xn--strae-oqa.example:443", ("xn--strae-oqa.example", 1, None)),
         ("strasse.example:443", ("strasse.example", 4, None)),
         ("[::1]:80", ("[::1]:80", 2, None)),

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from greenworker.broker.search import DEPTH
+from greenworker.consumer.pacing import FILL_ROUNDS
 from greenworker.execution.outcome import Revoked
 from greenworker.execution.scheduling import look_ahead
 from greenworker.execution.scheduling.gates.limiter import HOLD_TIMEOUT
@@ -41,6 +42,11 @@ def with_backlog(world: World, *reasons: str, seconds: float = 5.0, **options):
     world.send(HELD, BACKLOG)
     world.run(seconds)
     return worker
+
+
+def slots_for(world: World) -> int:
+    """RabbitMQ takes nothing back, and a worker takes a sixteenth of its slots ahead there: see ``Pacer``."""
+    return 1_000 if world.can_release else FILL_ROUNDS * look_ahead.MIN_KEPT
 
 
 # --- 1. The most urgent task that can start is next. Crash suspects take turns by their number of crashes.
@@ -79,7 +85,7 @@ def test_one_of_several_processes_looks_past_a_backlog_that_does_not_move(tmp_pa
 @reasons(*FLOWING, but=("quarantine",))
 @pytest.mark.parametrize("urgent", [{"priority": 9}, {"queue": "urgent"}], ids=["priority", "queue"])
 def test_an_urgent_task_passes_the_backlog(world: World, reason: str, urgent: dict) -> None:
-    with_backlog(world, reason)
+    with_backlog(world, reason, slots=slots_for(world))
     before = len(world.started())
     (task,) = world.send(HELD, **urgent)
     world.run(4)
@@ -131,7 +137,7 @@ def test_other_queues_flow_past_the_backlog(world: World, reason: str) -> None:
 @reasons(but=("slots",))
 def test_other_names_pass_the_backlog_in_its_own_queue(world: World, reason: str) -> None:
     """On RabbitMQ they wait for their turn, as in Celery, unless the backlog is parked or waits for a rate limit."""
-    worker = with_backlog(world, reason, seconds=15)
+    worker = with_backlog(world, reason, seconds=15, slots=slots_for(world))
     tasks = world.send(OTHER, seconds=0)
     world.run(0.5)
     if world.can_release or reason in {"rate", *SIDE_QUEUES}:
@@ -270,13 +276,20 @@ def test_a_worker_holds_a_few_seconds_of_work(world: World, reason: str) -> None
     if reason == "rate" and not world.can_release:  # as in Celery, so that other tasks pass: see test_dispatch
         assert len(with_backlog(world, reason).waiting) > BACKLOG * 0.8
         return
-    worker = with_backlog(world, reason)
+    worker = with_backlog(world, reason, slots=slots_for(world))
     for _ in range(round(40 / STEP)):
         world.run(STEP)
         assert len(worker.waiting) <= (8 if world.can_release else 2 * look_ahead.MIN_KEPT)  # two start in a second
     assert not world.parked
     assert not any(request.returned for _, _, request in world.starts)
     assert world.deliveries <= BACKLOG * (2 if reason in SIDE_QUEUES or reason == "rate" else 0.75)
+
+
+@reasons("database", "pool", "child")
+def test_on_rabbitmq_a_large_worker_holds_a_sixteenth_of_its_slots(tmp_path: Path, reason: str) -> None:
+    world = World(tmp_path, can_release=False)
+    worker = with_backlog(world, reason, seconds=15, slots=1_000)
+    assert len(worker.waiting) <= 1_000 // FILL_ROUNDS
 
 
 @pytest.mark.quick_cases("redis")
