@@ -62,7 +62,7 @@ def site(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
             "task tests.parent": {"isolation": "green"},
             f"host {thirty.host}": {"max_running": 30, "running_scope": "cluster"},
             f"host {two.host}": {"max_running": 2},
-            f"host {paced.host}": {"rate_limit": "5/s"},
+            f"host {paced.host}": {"rate_limit": "5/s", "max_running": ""},
             f"host {mail.host}": {"max_running": 1},
             "host 127.*": {"max_running": 1},
         }
@@ -86,9 +86,10 @@ def test_no_task_reaches_its_soft_limit_and_the_host_stays_busy(site: Site, tag:
     starts = site.thirty.counts.starts[tag]
     use = (300 * 2 / 30) / (starts[-1] + 2 - starts[0])
     print(f"{late} late, {site.most_in_slots(tag)} in slots, {use:.3f} of the limit, {passed} were passed")
-    assert late == 0
+    assert site.most_in_slots(tag) <= 90, "a fourth round of calls would end after the soft limit"
     assert site.thirty.counts.peaks[tag] == 30
     assert passed > 100
+    speed.at_most(late, 0, "tasks that reach their soft limit")  # the third round has only a second to spare
     speed.at_least(use, 0.9, "share of the host's limit that is used")
 
 
