@@ -46,7 +46,8 @@ class LimitClient:
         self.store = store  # used by the jobs passed to ``call``
         self.lease_timeout = lease_timeout
         self._renew_interval = lease_timeout / RENEWALS
-        self._held: set[PermitClaim] = set()
+        self._held: dict[PermitClaim, float] = {}  # with when each was granted; monotonic, like the next
+        self._renewed_at = 0.0  # when the last successful renewal of all of them began
         # A batch ends at its first job, so that claims never wait behind many jobs.
         self._thread = QueueThread("limits", self._process, max_batch=BATCH, weigh=callable, maintenance=self._maintain)
         self._failed_at: float | None = None  # monotonic; None while the store is available
@@ -75,15 +76,20 @@ class LimitClient:
 
     def start_renewing(self, claim: PermitClaim) -> None:
         """Start renewing this permit's lease."""
-        self._held.add(claim)
+        self._held[claim] = time.monotonic()
 
     def stop_renewing(self, claim: PermitClaim) -> None:
         """Stop renewing the lease. Idempotent."""
-        self._held.discard(claim)
+        self._held.pop(claim, None)
 
     def holds(self, claim: PermitClaim) -> bool:
         """Return True if the permit is still ours. Others may take it during a store outage or after data loss."""
         return claim in self._held
+
+    def is_in_doubt(self, claim: PermitClaim) -> bool:
+        """Return whether half of a permit's lease has passed without a renewal, as in an outage of the store."""
+        unconfirmed_for = time.monotonic() - max(self._held.get(claim, 0.0), self._renewed_at)
+        return unconfirmed_for > claim.lease / 2
 
     @staticmethod
     def wait[Result](future: Future[Result]) -> Result:
@@ -114,10 +120,12 @@ class LimitClient:
         return ()
 
     def _renew(self) -> None:
+        began = time.monotonic()
         claims = list(self._held)
         for claim, held in zip(claims, self.store.renew(claims), strict=True):
             if not held:
                 self.stop_renewing(claim)
+        self._renewed_at = began
 
     def _send(self, requests: Sequence[_PermitRequest]) -> None:
         """Send the requests in two calls: releases first, since they free permits for the claims."""

@@ -273,11 +273,13 @@ def next_starts(free: float | None, now: float, interval: float, wanted: int, bu
     """Grant up to ``wanted`` starts, ``interval`` seconds apart. ``free`` is the next free start (None: now).
 
     Return the new next free start, and the granted starts. With a ``burst``, starts are granted that many intervals
-    early, less one. If ``free`` is impossibly far ahead, because a clock was set back or the rate was raised, the next
-    start is free now.
+    early, less one. ``free`` may be further ahead than this rate could have put it, because a clock was set back or
+    the rate was lower. It is then pulled back only that far. If the next start were free now, a worker with a higher
+    rate would get a new set of starts after each start of one with a lower rate, and together they would exceed both.
     """
     credit = (burst - 1) * interval
-    if free is None or free < now or free > now + HORIZON + interval + credit:
+    if free is None or free < now:
         free = now
+    free = min(free, now + HORIZON + interval + credit)
     count = min(wanted, max(0, math.floor((now + HORIZON + credit - free) / interval) + 1))
     return free + count * interval, Starts(free - credit - now, count)

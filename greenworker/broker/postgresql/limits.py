@@ -34,6 +34,18 @@ _SIDE_QUEUES = """
     SELECT entry, greenworker.unix_time() - mark / 1e6::float8 FROM greenworker.side_queues
     WHERE mark >= ((greenworker.unix_time() - $1) * 1e6)::bigint AND starts_with(entry, $2)
     ORDER BY mark, entry LIMIT $3 OFFSET $4"""
+# The schema's function would free a counter that is too far ahead, so pull it back first, as ``next_starts`` does. The
+# condition makes the function wait for that. It has no effect on the result.
+_RESERVE_STARTS = """
+    WITH turn AS MATERIALIZED (SELECT greenworker.take_turn('greenworker.rates') AS now),
+    pulled_back AS (
+        UPDATE greenworker.rates AS rates
+        SET free_at = least(free_at, turn.now + $2::float8 + claim.step * claim.burst - 1e-6)
+        FROM turn, jsonb_to_recordset($1::jsonb) AS claim (name text, step float8, burst bigint)
+        WHERE rates.name = claim.name
+        RETURNING 1
+    )
+    SELECT * FROM greenworker.reserve_starts($1::jsonb, $2::float8) WHERE (SELECT count(*) FROM pulled_back) >= 0"""
 _BREAKERS = """
     SELECT name, state FROM greenworker.states WHERE kind = 'breaker' AND expires_at > greenworker.unix_time()"""
 # Without swaps, swap_states only takes its turn and deletes what has expired.
@@ -138,7 +150,7 @@ class PostgresLimits:
             {"name": self._scoped(each.name), "step": 1 / each.rate, "wanted": each.wanted, "burst": each.burst}
             for each in claims
         ]
-        rows = self._database.call("SELECT * FROM greenworker.reserve_starts($1, $2)", asked, HORIZON)
+        rows = self._database.call(_RESERVE_STARTS, asked, HORIZON)
         return [Starts(delay, count) for delay, count in rows]
 
     def read_breakers(self, names: Sequence[str]) -> list[str]:

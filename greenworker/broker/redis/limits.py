@@ -191,9 +191,11 @@ STARTS = Script(
 local interval, horizon = tonumber(ARGV[1]), tonumber(ARGV[2])
 local credit = (ARGV[4] - 1) * interval
 local free = tonumber(redis.call('GET', KEYS[1]) or 0)
-if free < now_us or free > now_us + horizon + interval + credit then free = now_us end
+local furthest = now_us + horizon + interval + credit
+local is_pulled_back = free > furthest
+free = math.min(math.max(free, now_us), furthest)
 local count = math.min(tonumber(ARGV[3]), math.max(0, math.floor((now_us + horizon + credit - free) / interval) + 1))
-if count ~= 0 then
+if count ~= 0 or is_pulled_back then
   local after = math.max(now_us, free + count * interval)
   redis.call('DEL', KEYS[1])
   redis.call('SET', KEYS[1], string.format('%.3f', after), 'PX', math.ceil((after - now_us) / 1000) + 1000)

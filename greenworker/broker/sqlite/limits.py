@@ -242,7 +242,8 @@ class SqliteLimits:
 def _reserve(tx: sqlite3.Connection, claim: StartsClaim, now: float) -> Starts:
     row = tx.execute("SELECT free_at FROM rates WHERE name = ?", (claim.name,)).fetchone()
     free_at, starts = next_starts(row and row[0], now, 1 / claim.rate, claim.wanted, claim.burst)
-    if starts.count:
+    was_pulled_back = row is not None and free_at < row[0]
+    if starts.count or was_pulled_back:
         tx.execute("INSERT OR REPLACE INTO rates VALUES (?, ?)", (claim.name, free_at))
     return starts
 

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from greenworker.app.remote.survey import survey
-from tests.integration.limits.test_service_limits import Services, open_services
 from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.repository.released import released
 from tests.support.scene import BROKERS
+from tests.support.scheduling.services import Services, open_services
 from tests.support.worker import REPOSITORY
 
 pytestmark = pytest.mark.full

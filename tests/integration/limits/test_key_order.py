@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import itertools
 import random
+import time
 from collections import defaultdict
 from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.limits.test_service_limits import Services, open_services
 from tests.support.polling import wait_until
-from tests.support.scene import BROKERS
-from tests.support.scheduling.limits import Line
+from tests.support.scene import BROKERS, port_of
+from tests.support.scheduling.limits import Line, peak_concurrency
+from tests.support.scheduling.services import Services, open_services
+from tests.support.servers.proxy import Proxy
 
 pytestmark = [pytest.mark.full, pytest.mark.environment("scene")]
 
@@ -55,6 +57,22 @@ def test_order_holds_when_slow_tasks_follow_quick_ones(scene: Services) -> None:
     scene.send("free.plain", "quick", count=500)
     ids = scene.send_each("tests.running.plain", [(account, 0.08) for account in chosen])
     assert_in_order(scene, list(zip(chosen, ids, strict=True)))
+
+
+def test_a_permit_is_not_passed_on_beyond_its_lease_while_the_store_is_away(tmp_path, request, redis_url) -> None:
+    """Another worker would get the same permit as soon as the store is back."""
+    with open_services(tmp_path, request, "rabbitmq", **SECTIONS) as scene, Proxy(port_of(redis_url)) as proxy:
+        store = {"store_url": redis_url.replace(f":{port_of(redis_url)}", f":{proxy.port}")}
+        scene.start("one", "two", cluster=store, broker={"lease_timeout": "8s"})
+        scene.send("shared.plain", "away", 0.1, count=150, headers={"account": "away"})
+        scene.ended("away", 10)
+        proxy.refuse()
+        proxy.cut()
+        wait_until(lambda: time.time() - scene.lines("away")[-1]["at"] > 3.0, 60.0, "the tasks wait")
+        assert len(scene.lines("away", begins=False)) < 150
+        proxy.refuse(False)
+        scene.ended("away", 150)
+        assert peak_concurrency(scene.lines("away")) == 1
 
 
 def assert_in_order(scene: Services, sent: list[tuple[str, str]]) -> None:

@@ -235,6 +235,19 @@ def test_starts_are_reserved_ahead_without_overlap(store: LimitStore) -> None:
     assert store.reserve_all([StartsClaim("other", rate, 1)])[0].count == 1
 
 
+def test_workers_that_disagree_on_a_rate_keep_to_the_higher_one(store: LimitStore) -> None:
+    slow, fast = StartsClaim("name", 1 / 3_600, 1), StartsClaim("name", 1 / 60, 9)
+    assert store.reserve_all([slow])[0].count == 1
+    first, again = store.reserve_all([fast])[0], store.reserve_all([fast])[0]
+    assert (first.count, again.count) == (0, 0), "the slow worker's start counts for the fast one too"
+    assert 59 < again.delay < first.delay <= 60 + HORIZON + 0.001, "but only for one of its own intervals"
+
+
+def test_a_raised_rate_gets_starts_without_waiting_for_the_old_interval(store: LimitStore) -> None:
+    store.reserve_all([StartsClaim("name", 1 / 3_600, 1)])
+    wait_until(lambda: store.reserve_all([StartsClaim("name", 10.0, 1)])[0].count)
+
+
 def test_unreachable_store_raises_with_its_address(tmp_path: Path) -> None:
     away = make_driver(["redis://127.0.0.1:1/0"], ConnectionOptions()).limit_store(OPTIONS)
     assert away is not None

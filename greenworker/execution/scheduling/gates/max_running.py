@@ -52,7 +52,9 @@ class MaxRunningLimiter(Limiter):
         if not self._client.holds(permit.claim):  # the lease was lost, and another worker hands the permit over
             return
         was_lowered = permit.claim.permits > self._by_name[permit.side.task].count
-        if was_lowered or permit.side.name in self._stalled_sides():
+        # Once the lease has run out, another worker gets the permit as soon as the store is back.
+        may_expire = self._client.is_in_doubt(permit.claim)
+        if was_lowered or may_expire or permit.side.name in self._stalled_sides():
             self._give_up(permit)
         elif permit.mark == NO_MARK:
             self._release(permit)
