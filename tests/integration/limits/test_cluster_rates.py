@@ -14,7 +14,7 @@ from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.repository.released import released
 from tests.support.scene import BROKERS
-from tests.support.scheduling.services import Services, open_services
+from tests.support.scheduling.limited_services import Services, open_services
 from tests.support.worker import REPOSITORY
 
 pytestmark = pytest.mark.full

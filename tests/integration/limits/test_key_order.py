@@ -12,8 +12,8 @@ import pytest
 
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, port_of
+from tests.support.scheduling.limited_services import Services, open_services
 from tests.support.scheduling.limits import Line, peak_concurrency
-from tests.support.scheduling.services import Services, open_services
 from tests.support.servers.proxy import Proxy
 
 pytestmark = [pytest.mark.full, pytest.mark.environment("scene")]

@@ -28,8 +28,8 @@ from tests.support.monitoring.browser import Browser
 from tests.support.polling import wait_until
 from tests.support.repository.released import RELEASES, released
 from tests.support.scene import BROKERS
+from tests.support.scheduling.limited_services import HTTP_ERRORS, MODULE, SECTIONS, Services, open_services
 from tests.support.scheduling.limits import peak_concurrency
-from tests.support.scheduling.services import HTTP_ERRORS, MODULE, SECTIONS, Services, open_services
 from tests.support.tiers import quick_only
 from tests.support.worker import REPOSITORY, run, write_ini
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from greenworker.app.send.routes import find_pattern
 from greenworker.base.patterns import matches, pattern_for
 from greenworker.settings import load_settings
+from greenworker.settings.combining import matching_sections
 
 NAMES = [
     "Send Email",
@@ -30,7 +30,7 @@ def test_the_section_for_a_name_applies_to_no_other(tmp_path, kind):
     for name in NAMES:
         (tmp_path / "a.ini").write_text(f"[{kind} {pattern_for(name)}]\n{setting}\n")
         sections = getattr(load_settings(config_files=(tmp_path / "a.ini",), environ={}), f"{kind}s")
-        assert [each for each in NAMES if find_pattern(sections, each)] == [name]
+        assert [each for each in NAMES if matching_sections(sections, each).patterns] == [name]
 
 
 def test_ordinary_names_are_written_as_they_are():

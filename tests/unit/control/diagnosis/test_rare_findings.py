@@ -92,7 +92,7 @@ def test_runs_that_have_all_failed_do_not_show_that_a_task_waits(failed, expecte
 
 def test_a_reply_may_lack_fields_and_have_unknown_ones():
     found = with_facts(
-        {"tasks": {"a": {"runs": 3, "sections": None, "from a later release": 1}}, "setup": {"cores": 8}}
+        {"tasks": {"a": {"runs": 3, "isolation": None, "from a later release": 1}}, "setup": {"cores": 8}}
     )
     (node,) = found.facts.values()
-    assert (node.tasks["a"].runs, node.tasks["a"].sections, node.setup.cores, node.failures) == (3, {}, 8, ())
+    assert (node.tasks["a"].runs, node.tasks["a"].isolation, node.setup.cores, node.failures) == (3, "", 8, ())
