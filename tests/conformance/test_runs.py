@@ -75,6 +75,7 @@ def test_threads_know_the_run_but_have_none_of_the_projects_variables(scene: Sce
         assert events(scene) == ["run"], "a thread has no request, so it sends no retry"
 
 
+@FULL
 @on("gevent", "child", "green", "celery gevent")
 def test_a_pool_of_interpreters_works(scene: Scene, kind: str) -> None:
     with worker(scene, kind):
@@ -92,6 +93,7 @@ def test_a_retry_is_on_the_broker_when_the_call_returns(scene: Scene, kind: str)
     assert waiting_on(scene.url, "later") == 1
 
 
+@FULL
 @on("child", "celery prefork")
 def test_a_chain_goes_on_if_a_late_acked_step_crashes_after_its_success(scene: Scene, kind: str) -> None:
     with worker(scene, kind):
@@ -200,6 +202,7 @@ def test_on_failure_after_a_hard_limit_may_take_longer_than_that_limit(scene: Sc
         wait_for(scene, "compensated")
 
 
+@FULL
 @on("child", "celery prefork")
 def test_the_workflow_of_an_unknown_task_goes_on_if_its_message_is_sent_again(scene: Scene, kind: str) -> None:
     """Projects do that in a deploy, from a receiver of task_unknown or with a dead-letter exchange."""
