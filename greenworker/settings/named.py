@@ -291,6 +291,12 @@ class LimitSettings(PatternSettings):
     running_scope: str | None = optional(
         _SCOPE, "Whether max_running applies per worker or across all workers.", default_note="the task's own"
     )
+    ordered: str | None = optional(
+        Text("per ...", "a key, such as per argument customer or per header tenant, or no", f"no|{_KEY}"),
+        "Run the tasks of each customer, or other key, one at a time and in the order in which they were sent, also "
+        "through retries and across workers. See docs/how-to/ordering.md.",
+        default_note="the task's own",
+    )
     fair: str | None = optional(
         Text(
             "per ...",
@@ -317,6 +323,12 @@ class LimitSettings(PatternSettings):
         Duration(minimum=units.SECOND, maximum=units.DAY),
         "The longest time that the circuit breaker waits before it lets a task try again.",
         default_note="45s",
+    )
+    give_up_after: float | None = optional(
+        Duration(minimum=units.SECOND),
+        "Stop probing a key whose circuit breaker has seen no success for this time. Its tasks wait until the command "
+        "close_breaker.",
+        default_note="never",
     )
     debounce: str | None = optional(
         Text(
