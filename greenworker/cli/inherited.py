@@ -17,6 +17,12 @@ from greenworker.settings.named import split_host
 MAX_LINES = 30
 # These are named with the limit that they qualify, or belong to one section only.
 QUALIFIERS = ("shared", "burst", "rate_scope", "running_scope", "pause_on", "max_pause", "debounce_max_wait")
+# The qualifiers that decide what a limit counts
+COUNTED_BY = {
+    "rate_limit": ("rate_scope", "burst", "shared"),
+    "max_running": ("running_scope", "shared"),
+    "pause_after": ("shared",),
+}
 
 
 def inherited_values(app: App, *, limit: int | None = None) -> list[str]:
@@ -48,7 +54,21 @@ def _describe(kind: table.Section, combinations: Iterable[MatchingSections[Any]]
         for row in kind.rows:
             source = None if row.key in QUALIFIERS else matching.source(row.key)
             if source is not None and source != matching.patterns[0]:
-                value = row.kind.format(matching.get(row.key))
-                inherited[matching.patterns[0], source][f"{row.key} = {value}"] = None
+                text = _describe_value(kind, matching.sections[source], row)
+                inherited[matching.patterns[0], source][text] = None
     for (heir, source), values in inherited.items():
         yield f"[{kind.name} {heir}] takes {', '.join(values)} from [{kind.name} {source}]"
+
+
+def _describe_value(kind: table.Section, section: Any, row: table.SettingRow) -> str:
+    """Return a line of the section, and in parentheses the lines that a limit takes along."""
+    names = COUNTED_BY.get(row.key, ())
+    qualifiers = [each for each in kind.rows if each.key in names and each.value_in(section) != each.default]
+    line = _format(section, row)
+    if not qualifiers:
+        return line
+    return f"{line} ({', '.join(_format(section, each) for each in qualifiers)})"
+
+
+def _format(section: Any, row: table.SettingRow) -> str:
+    return f"{row.key} = {row.kind.format(row.value_in(section))}"

@@ -10,6 +10,7 @@ from collections import Counter
 from signal import Signals
 from typing import Annotated, Any
 
+from greenworker.app.limits import limits_of
 from greenworker.app.remote.commands import (
     COUNT,
     DURATION,
@@ -202,7 +203,11 @@ def rate_limit(
     """
     node.task_limits.set_rate(task_name, rate_limit)
     limited = node.app.tasks[task_name].rate_limit not in (None, 0, "0")
-    return {"ok": "new rate limit set successfully" if limited else "rate limit disabled successfully"}
+    reply = "new rate limit set successfully" if limited else "rate limit disabled successfully"
+    for keyed in limits_of(node.app.tasks[task_name]).keyed:
+        if keyed.rate is not None:
+            reply += f"; the rate {keyed.key.notation} still applies, and changes only with the INI file or the code"
+    return {"ok": reply}
 
 
 @commands.control

@@ -24,8 +24,10 @@ def settings_text(settings: Settings) -> str:
             comment, *value_lines = _value_lines(row, name, row.value_in(values), settings)
             # Read back, an empty value would stop the inheritance of its key.
             is_left_open = isinstance(values, PatternSettings) and settings.origin(name, row.key).is_default
-            mark = "#" if is_left_open else ""
-            lines += [comment, *(mark + line for line in value_lines)]
+            if is_left_open:
+                comment = "# not set here"
+                value_lines = [f"#{line}" for line in value_lines]
+            lines += [comment, *value_lines]
     return "\n".join(lines) + "\n"
 
 

@@ -326,9 +326,8 @@ class Execution:
     def _make_host_gate(self, host_limits: HostLimits) -> Gate:
         from greenworker.execution.scheduling.gates.hosts import HostGate  # most workers have no such limits
 
-        gate = HostGate(host_limits.waiting_calls, self._statistics, self._worker.clock, self._wake_scheduler)
-        host_limits.on_fewer_waiting(gate.on_fewer_waiting)
-        return gate
+        calls = host_limits.arbiter.backlog
+        return HostGate(calls, host_limits.count_sharers, self._statistics, self._wake_scheduler)
 
     def _make_statistics(self) -> Statistics:
         statistics = make_statistics(self._worker, self.limits.scheduler_lock)

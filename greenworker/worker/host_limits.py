@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 from greenworker.app.services import limit_store
 from greenworker.base.last_steps import last_steps
 from greenworker.broker.limits.calls.arbiter import Arbiter, Job
-from greenworker.broker.limits.calls.backlog import WaitingCalls
 from greenworker.broker.limits.calls.gate import CallGate
 from greenworker.broker.limits.calls.held_up import HeldUpCalls
 from greenworker.broker.limits.calls.host_rate import HostRate
@@ -88,19 +87,12 @@ class HostLimits:
         if self._client is not None:
             self._client.stop()
 
-    def waiting_calls(self, task_name: str) -> list[WaitingCalls]:
-        """Return how many calls of a task name wait for each section without wildcards, here and in the children.
-
-        Sections for which none waits are left out. This takes no lock and never blocks, so any thread may call it.
-        """
-        return self.arbiter.backlog.of(task_name)
-
-    def on_fewer_waiting(self, listener: Callable[[str], object]) -> None:
-        """Have ``listener`` called with a task name after one of its numbers in ``waiting_calls`` has fallen.
-
-        It runs in the arbiter's thread, and no call is admitted until it returns.
-        """
-        self.arbiter.backlog.listeners.append(listener)
+    def count_sharers(self, scope: str) -> int:
+        """Return the number of processes that share a limit of this scope, as far as this one knows."""
+        processes = self._worker.settings.worker.processes or 1
+        if scope == "cluster":
+            return max(processes, self._worker.consumer.cluster.members.count)
+        return processes
 
     def _make_line(self, limit: HostLimit, call_soon: Callable[[Job], None]) -> Line:
         name, worker = f"[host {limit.key}]", self._worker

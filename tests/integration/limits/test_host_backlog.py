@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -14,6 +15,7 @@ from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import OpenScene, Scene
 from tests.support.servers.counting import CountingMailServer, CountingServer
+from tests.support.worker import Worker
 
 pytestmark = pytest.mark.full
 
@@ -27,6 +29,7 @@ class Site(NamedTuple):
     paced: CountingServer
     any: CountingServer
     mail: CountingMailServer
+    start_worker: Callable[..., Worker]
 
     def lines(self, tag: str, event: str) -> list[dict[str, Any]]:
         return [line for line in self.scene.journal.lines() if (line["tag"], line["event"]) == (tag, event)]
@@ -59,17 +62,19 @@ def site(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
             "worker": {"concurrency": 100, "children": 8},
             "task tests.webhook": {"isolation": "green", "soft_time_limit": "7s"},
             "task tests.patient": {"isolation": "green"},
+            "task tests.prepared": {"isolation": "green"},
             "task tests.parent": {"isolation": "green"},
             f"host {thirty.host}": {"max_running": 30, "running_scope": "cluster"},
             f"host {two.host}": {"max_running": 2},
             f"host {paced.host}": {"rate_limit": "5/s", "max_running": ""},
-            f"host {mail.host}": {"max_running": 1},
+            f"host {mail.host}": {"max_running": 1, "running_scope": "cluster"},
             "host 127.*": {"max_running": 1},
         }
         (scene.folder / "project.py").write_text(load_program("host_limits/backlog"))
         environ = {"BROKER": scene.url, "BACKEND": scene.results_url}
-        with scene.worker(app="project:app", environ=environ, **sections):
-            yield Site(scene, thirty, two, paced, any_host, mail)
+        start_worker = partial(scene.worker, app="project:app", environ=environ, **sections)
+        with start_worker():
+            yield Site(scene, thirty, two, paced, any_host, mail, start_worker)
 
 
 @pytest.fixture
@@ -90,6 +95,18 @@ def test_no_task_reaches_its_soft_limit_and_the_host_stays_busy(site: Site, tag:
     assert site.thirty.counts.peaks[tag] == 30
     assert passed > 100
     speed.at_most(late, 0, "tasks that reach their soft limit")  # the third round has only a second to spare
+    speed.at_least(use, 0.9, "share of the host's limit that is used")
+
+
+def test_tasks_that_prepare_their_call_fill_the_slots_only_once(site: Site, tag: str) -> None:
+    """Before the first call has arrived, nothing says that these tasks call the host."""
+    site.scene.send("prepared", tag, f"{site.thirty.url}/{tag}/slow/2", 0.05, count=300)
+    site.wait_for(300, tag, "end")
+    starts = site.thirty.counts.starts[tag]
+    use = (300 * 2 / 30) / (starts[-1] + 2 - starts[0])
+    later = max(site.in_slots(tag)[250:])
+    print(f"{later} in slots, {use:.3f} of the limit")
+    assert later <= 70
     speed.at_least(use, 0.9, "share of the host's limit that is used")
 
 
@@ -129,3 +146,21 @@ def test_section_with_a_wildcard_holds_no_task(site: Site, tag: str) -> None:
 def test_parent_with_an_open_call_gets_its_held_subtask(site: Site, tag: str) -> None:
     site.scene.call("parent", tag, site.mail.host).get(timeout=40)
     site.wait_for(6, tag, "end")
+
+
+def test_two_workers_divide_the_calls_that_may_wait(site: Site, tag: str) -> None:
+    with site.start_worker("second"):
+        site.scene.send("prepared", tag, f"{site.thirty.url}/{tag}/slow/2", count=300)
+        site.wait_for(300, tag, "end")
+    starts = site.thirty.counts.starts[tag]
+    use = (300 * 2 / 30) / (starts[-1] + 2 - starts[0])
+    later = max(site.in_slots(tag)[250:])
+    print(f"{later} in slots, {site.most_in_slots(tag)} at most, {use:.3f} of the limit")
+    assert later <= 75, "with 30 waiting calls in each worker, there would be 92"
+    speed.at_least(use, 0.9, "share of the host's limit that is used")
+
+
+def test_parent_gets_a_subtask_that_another_worker_holds(site: Site, tag: str) -> None:
+    with site.start_worker("helper", arguments=("-Q", "subtasks")):
+        site.scene.call("parent", tag, site.mail.host, "subtasks", 2).get(timeout=40)
+        site.wait_for(3, tag, "end")

@@ -13,9 +13,11 @@ from tests.support.journal import note
 app = Celery("project", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 
 
-def call(tag, url=None):
+def call(tag, url=None, preparation=0):
     note(tag=tag, event="start")
     try:
+        if preparation:
+            time.sleep(preparation)
         if url is not None and url.startswith("http"):
             requests.get(url, timeout=30).raise_for_status()
         elif url is not None:
@@ -26,15 +28,15 @@ def call(tag, url=None):
         note(tag=tag, event="end", is_late=False)
 
 
-for name in "webhook", "patient", "other":
+for name in "webhook", "patient", "prepared", "other":
     app.task(name=f"tests.{name}", ignore_result=name == "webhook")(call)
 
 
 @app.task(name="tests.parent")
-def parent(tag, mail_server):
+def parent(tag, mail_server, queue="celery", ahead=5):
     """Keep the only connection to the mail server until a subtask has run, which is behind tasks that need it."""
     with smtplib.SMTP(mail_server, timeout=30):
-        for _ in range(5):
-            app.send_task("tests.patient", (tag, mail_server))
+        for _ in range(ahead):
+            app.send_task("tests.patient", (tag, mail_server), queue=queue)
             time.sleep(0.2)  # until its call waits
-        app.send_task("tests.patient", (tag,)).get(disable_sync_subtasks=False)
+        app.send_task("tests.patient", (tag,), queue=queue).get(disable_sync_subtasks=False)

@@ -44,6 +44,14 @@ def test_a_task_has_the_keys_of_all_its_sections(app_with):
     ]
 
 
+def test_an_inherited_limit_is_listed_with_what_it_takes_along(app_with):
+    app = app_with(STRIPE + "[limit shop.report_yearly]\nmax_running = 1\n")
+    assert inherited_values(app) == [
+        "[limit shop.report_yearly] takes rate_limit = 10/s (shared = yes, burst = 5, rate_scope = cluster) "
+        "from [limit shop.*]"
+    ]
+
+
 def test_an_empty_value_stops_the_inheritance_of_its_key_only(app_with):
     app = app_with(REPORTS + "[task shop.report_yearly]\ntime_limit =\n")
     prepare_tasks(app)

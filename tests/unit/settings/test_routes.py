@@ -33,6 +33,6 @@ def test_routes_print_and_read_back(tmp_path: Path) -> None:
     file.write_text("[route shop.?]\npriority = 0\n[queue mail]\nweight = 2\n[route *]\nqueue = mail\n")
     settings = load_settings(config_files=[file], environ={})
     text = settings_text(settings)
-    assert f"[route shop.?]\n# default\n#queue =\n# {file}:2\npriority = 0\n" in text
+    assert f"[route shop.?]\n# not set here\n#queue =\n# {file}:2\npriority = 0\n" in text
     file.write_text(text)
     assert load_settings(config_files=[file], environ={}) == settings

@@ -5,6 +5,7 @@ Sections with wildcards are left out, so that one slow host cannot hold up a tas
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -19,16 +20,24 @@ class WaitingCalls(NamedTuple):
 
 
 class CallBacklog:
-    """The arbiter's thread writes it. Any thread may call ``of``."""
+    """The arbiter's thread writes it. Any thread may call ``of`` and ``count_arrivals``, which never block.
+
+    The ``listeners`` get a task name after one of its numbers has fallen. No call is admitted until they return.
+    """
 
     def __init__(self) -> None:
-        self.listeners: list[Callable[[str], object]] = []  # see HostLimits.on_fewer_waiting
+        self.listeners: list[Callable[[str], object]] = []
         self._waiting: dict[str, dict[str, WaitingCalls]] = {}  # by task name, and then by the section's pattern
+        self._arrivals: Counter[str] = Counter()  # by task name
         self._fallen: set[str] = set()  # task names that the listeners have yet to get
 
     def of(self, task_name: str) -> list[WaitingCalls]:
         """Return one entry for each section for which calls of this task name wait."""
         return list(self._waiting.get(task_name, {}).values())
+
+    def count_arrivals(self, task_name: str) -> int:
+        """Return how many calls of this task name have ever asked for their turn."""
+        return self._arrivals[task_name]
 
     def change(self, task_name: str, limit: HostLimit, by: int) -> None:
         """Count calls that begin to wait, or that end their wait if ``by`` is negative."""
@@ -43,6 +52,8 @@ class CallBacklog:
             del sections[limit.pattern]
         if by < 0:
             self._fallen.add(task_name)
+        else:
+            self._arrivals[task_name] += by
 
     def notify(self) -> None:
         """Tell the listeners of the task names whose number has fallen since the last call."""

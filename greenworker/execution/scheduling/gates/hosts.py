@@ -3,89 +3,140 @@
 Rules:
 
 * No task of a name starts while more of its calls wait for a host than that host's ``max_running``, or than
-  WAITING_TIME of its rate. That many keep the host busy until the next tasks have made their calls.
+  WAITING_TIME of its rate. That many keep the host busy until the next tasks have made their calls. The processes that
+  share a limit divide that number.
+* Most tasks load something before their call. So once a name's calls wait, a task that has just started counts as a
+  waiting call too. Otherwise each gap in the line would let tasks into all free slots.
 * A task with an open call may wait for a held subtask, and so keep the waiting calls from ever going ahead. So if they
-  stand still while a task of this worker waits for results, the held tasks start. A rate alone cannot stand still.
+  stand still while a task of this worker waits for results, the held tasks start. A parent in another process cannot be
+  seen, so there one more starts after each STALL_TIME. A rate alone cannot stand still.
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
+from collections import deque
 from collections.abc import Callable, Sequence
 
-from greenworker.base.clock import Clock
-from greenworker.broker.limits.calls.backlog import WaitingCalls
-from greenworker.broker.limits.calls.rules import HostLimit
+from greenworker.broker.limits.calls.backlog import CallBacklog, WaitingCalls
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.gates.base import Answer, Gate
 from greenworker.execution.scheduling.pacer import Batch
 from greenworker.execution.scheduling.stats import Statistics, TaskStats
-from greenworker.execution.scheduling.waits import HOST, LOOP
+from greenworker.execution.scheduling.waits import HOST
 
 # In seconds
 WAITING_TIME = 5.0
+ARRIVAL_TIME = 0.5  # for which a task that has started is expected to make its call
 STALL_TIME = 10.0  # in which no call of a task name has ended its wait
 
 
+class _Backlog:
+    """The state of a task name whose calls wait, or have just done so. Times are monotonic."""
+
+    def __init__(self, arrivals: int) -> None:
+        self.waiting: Sequence[WaitingCalls] = ()
+        self.still_since: float | None = None  # None after a call has ended its wait
+        self.full_at = -math.inf  # when too many calls last waited
+        self.started: deque[tuple[Request, float]] = deque()  # those whose calls are expected
+        self._arrivals = arrivals
+
+    def count_stalls(self, now: float) -> int:
+        """Return for how many times STALL_TIME no call has ended its wait."""
+        since = self.still_since
+        if since is None:
+            self.still_since = now
+            return 0
+        return int((now - since) / STALL_TIME)
+
+    def count_expected(self, now: float, arrivals: int) -> int:
+        """Return how many calls are expected. Each one that has arrived is taken for that of the oldest task."""
+        for _ in range(min(arrivals - self._arrivals, len(self.started))):
+            self.started.popleft()
+        self._arrivals = arrivals
+        while self.started and not _may_still_call(*self.started[0], now):
+            self.started.popleft()
+        return len(self.started)
+
+
 class HostGate(Gate):
-    """For ``waiting_calls``, see HostLimits in ``worker/host_limits``. ``wake`` is the scheduler's."""
+    """``count_sharers`` returns the number of processes that share a limit of a scope. ``wake`` is the scheduler's."""
 
     def __init__(
         self,
-        waiting_calls: Callable[[str], Sequence[WaitingCalls]],
+        calls: CallBacklog,
+        count_sharers: Callable[[str], int],
         statistics: Statistics,
-        clock: Clock,
         wake: Callable[[], None],
     ) -> None:
-        self._waiting_calls = waiting_calls
+        self._calls = calls
+        self._count_sharers = count_sharers
         self._statistics = statistics
-        self._now = clock.monotonic
         self._wake = wake
-        self._moved_at: dict[str, float] = {}  # by held task name, when the hold began or a call last ended its wait
-        self._batch: Batch | None = None
-        self._starts: Counter[str] = Counter()  # in that batch, by task name
+        self._backlogs: dict[str, _Backlog] = {}  # by task name
+        calls.listeners.append(self._on_fewer_waiting)
 
     def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
-        waiting = self._waiting_calls(stats.name)
-        if not waiting:
-            self._moved_at.pop(stats.name, None)
+        backlog = self._update_backlog(stats.name, batch.now)
+        if backlog is None:
             return None
-        if self._may_block_parent(stats.name, batch.now):
-            waiting = [each for each in waiting if not each.limit.max_running]
-        room = _count_room(waiting)
-        starting = self._starts[stats.name] if batch is self._batch else 0  # their calls are not counted yet
-        if starting <= room:
-            return None
-        self._moved_at.setdefault(stats.name, batch.now)
-        return HOST if room < 0 else LOOP
-
-    def _may_block_parent(self, task_name: str, now: float) -> bool:
-        if now < self._moved_at.get(task_name, now) + STALL_TIME:
-            return False
-        return any(each.running and each.awaits_results for each in self._statistics.by_name.values())
+        stalls = backlog.count_stalls(batch.now)
+        room = min(self._count_room(each, stalls) for each in backlog.waiting)
+        if room < 0:
+            backlog.full_at = batch.now
+        expected = backlog.count_expected(batch.now, self._calls.count_arrivals(stats.name))
+        if expected > room:
+            return HOST
+        return None
 
     def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
-        if batch is not self._batch:
-            self._batch = batch
-            self._starts.clear()
-        self._starts[stats.name] += 1
+        if stats.name in self._backlogs:
+            self._backlogs[stats.name].started.append((request, batch.now))
 
-    def on_fewer_waiting(self, task_name: str) -> None:
+    def _update_backlog(self, task_name: str, now: float) -> _Backlog | None:
+        waiting = self._calls.of(task_name)
+        backlog = self._backlogs.get(task_name)
+        if waiting:
+            if backlog is None:
+                backlog = _Backlog(self._calls.count_arrivals(task_name))
+                self._backlogs[task_name] = backlog
+            backlog.waiting = waiting
+            return backlog
+        if backlog is not None and now < backlog.full_at + ARRIVAL_TIME:
+            # The line is empty only for a moment, as when a whole round of calls ends at once.
+            backlog.waiting = [each._replace(calls=0) for each in backlog.waiting]
+            return backlog
+        self._backlogs.pop(task_name, None)
+        return None
+
+    def _count_room(self, waiting: WaitingCalls, stalls: int) -> float:
+        """Return how many more of a task name's calls may wait, which is negative if there are too many."""
+        limit = waiting.limit
+        allowed = math.inf
+        if limit.rate is not None:
+            allowed = limit.rate * WAITING_TIME / self._count_sharers(limit.section.rate_scope)
+        if limit.max_running:
+            if stalls and self._has_waiting_parent():
+                return math.inf
+            sharers = self._count_sharers(limit.section.running_scope)
+            allowed = min(allowed, math.ceil(limit.max_running / sharers))
+            if sharers > 1 or limit.section.running_scope == "cluster":
+                allowed += stalls
+        return allowed - waiting.calls
+
+    def _has_waiting_parent(self) -> bool:
+        return any(each.running and each.awaits_results for each in self._statistics.by_name.values())
+
+    def _on_fewer_waiting(self, task_name: str) -> None:
         """Wake the scheduler if a held task may start now. Its own checks are too rare for a host that answers fast."""
-        if task_name not in self._moved_at:
+        backlog = self._backlogs.get(task_name)
+        if backlog is None:
             return
-        self._moved_at[task_name] = self._now()
-        if _count_room(self._waiting_calls(task_name)) >= 0:
-            self._moved_at.pop(task_name, None)
+        backlog.still_since = None
+        if all(self._count_room(each, 0) >= 0 for each in self._calls.of(task_name)):
             self._wake()
 
 
-def _count_room(waiting: Sequence[WaitingCalls]) -> float:
-    """Return how many more of a task name's calls may wait, which is negative if there are too many."""
-    return min((_count_allowed(each.limit) - each.calls for each in waiting), default=math.inf)
-
-
-def _count_allowed(limit: HostLimit) -> float:
-    for_rate = math.inf if limit.rate is None else limit.rate * WAITING_TIME
-    return min(limit.max_running or math.inf, for_rate)
+def _may_still_call(request: Request, started_at: float, now: float) -> bool:
+    has_ended = request.run is not None and request.run.ended
+    return not has_ended and now < started_at + ARRIVAL_TIME
