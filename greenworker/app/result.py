@@ -21,6 +21,7 @@ from greenworker.broker.results.groups import GroupStore
 from greenworker.broker.results.store import ResultReader, is_final
 from greenworker.broker.results.watcher import MAX_SINGLE_WAIT, OUTAGE_RETRY_DELAY, OUTAGE_TIMEOUT, afollow, follow
 from greenworker.errors import ResultsAwayError, ResultsError, ResultTimeoutError, TaskFailedError
+from greenworker.protocol.lineage import ANCESTOR_STAMP
 from greenworker.protocol.results import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, ResultMeta, encode_meta
 
 PROPAGATE_STATES = frozenset({FAILURE, REVOKED})
@@ -280,32 +281,34 @@ class AsyncResult(Generic[Returned_co]):  # noqa: UP046 - see app/generics
         self,
         *,
         terminate: bool = False,
+        descendants: bool = False,
         signal: str | None = None,
         wait: bool = False,
         timeout: float | None = None,
     ) -> None:
         """Prevent the task from running. With ``terminate``, also stop it if it is running.
 
-        With ``wait``, wait for the nodes' replies. See Control.revoke for ``signal`` and the errors raised.
+        The result of a workflow, or of a task that has replaced itself, stands for all its steps. ``descendants`` also
+        revokes the tasks that any of them has sent, and so on. With ``wait``, wait for the nodes' replies. See
+        Control.revoke for ``signal`` and the errors raised.
         """
-        self.app.control.revoke(
-            self.id,
-            terminate=terminate,
-            signal=signal or TERMINATE_SIGNAL,
-            reply=wait,
-            timeout=DEFAULT_TIMEOUT if timeout is None else timeout,
+        _revoke(
+            self.app, [self.id], terminate=terminate, descendants=descendants, signal=signal, wait=wait, timeout=timeout
         )
 
     async def arevoke(
         self,
         *,
         terminate: bool = False,
+        descendants: bool = False,
         signal: str | None = None,
         wait: bool = False,
         timeout: float | None = None,
     ) -> None:
         """Like ``revoke``, without blocking the event loop."""
-        revoke = partial(self.revoke, terminate=terminate, signal=signal, wait=wait, timeout=timeout)
+        revoke = partial(
+            self.revoke, terminate=terminate, descendants=descendants, signal=signal, wait=wait, timeout=timeout
+        )
         await self.app.send_in_thread(revoke, is_slow=wait)
 
     def forget(self) -> None:
@@ -424,14 +427,24 @@ class GroupResult:
         return sum(result.successful() for result in self.results)
 
     def revoke(self, **options: Any) -> None:
-        """Revoke all members. The options are those of AsyncResult.revoke."""
+        """Revoke all members, and the steps before them. The options are those of AsyncResult.revoke."""
+        if ids := self._revocable_ids():
+            _revoke(self.app, ids, **options)
+
+    def _revocable_ids(self) -> list[str]:
+        ids = []
         for result in self.results:
-            result.revoke(**options)
+            if isinstance(result, GroupResult):
+                ids += result._revocable_ids()
+            elif not isinstance(result, EagerResult):
+                ids.append(result.id)
+        if ids:
+            ids.append(self.id)  # which the steps before the members are part of
+        return ids
 
     async def arevoke(self, **options: Any) -> None:
         """Like ``revoke``, without blocking the event loop."""
-        for result in self.results:
-            await result.arevoke(**options)
+        await self.app.send_in_thread(partial(self.revoke, **options), is_slow=bool(options.get("wait")))
 
     def forget(self) -> None:
         """Remove the members' results from the store."""
@@ -496,3 +509,20 @@ def _from_tuples(trees: Iterable[Any], app: HasResults) -> list[Result]:
             case str(result_id) | [str(result_id), *_]:
                 results.append(AsyncResult(result_id, app))
     return results
+
+
+def _revoke(
+    app: HasResults,
+    ids: list[str],
+    *,
+    terminate: bool = False,
+    descendants: bool = False,
+    signal: str | None = None,
+    wait: bool = False,
+    timeout: float | None = None,
+) -> None:
+    options: dict[str, Any] = {"terminate": terminate, "signal": signal or TERMINATE_SIGNAL, "reply": wait}
+    options["timeout"] = DEFAULT_TIMEOUT if timeout is None else timeout
+    if descendants:  # first, so that nothing gets through which the tasks send as they end
+        app.control.revoke_by_stamped_headers({ANCESTOR_STAMP: ids}, **options)
+    app.control.revoke(ids, **options)

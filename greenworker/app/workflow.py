@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from greenworker.app.send.messages import MalformedSignatureError, as_list, checked_signature, new_id, plain_links
+from greenworker.protocol.lineage import PART_OF, with_ids
 
 type Node = dict[str, Any]  # a signature as a plain dict
 
@@ -267,6 +268,27 @@ def assign_ids(signature: Any, reply_to: str | None = None) -> None:
             node["options"]["task_id"] = new_id()
         if node["subtask_type"] is None and reply_to is not None:
             node["options"].setdefault("reply_to", reply_to)
+
+
+def mark_parts(node: Node, wholes: Sequence[str]) -> None:
+    """Note in each task of a normalized workflow what it is part of (protocol/lineage). It must have its ids."""
+    kind = node["subtask_type"]
+    own_id = end_of(node)["options"]["task_id"]
+    if kind is None:
+        add_ids(node, PART_OF, [each for each in wholes if each != own_id])
+        return
+    if kind != GROUP:  # a group's result revokes each of its members
+        wholes = [*wholes, own_id]
+    for each in members(node):
+        mark_parts(each, wholes)
+    if kind == CHORD:
+        mark_parts(node["kwargs"]["body"], wholes)
+
+
+def add_ids(task: Node, header: str, ids: Sequence[str]) -> None:
+    """Add ids to one of the headers of protocol/lineage."""
+    if ids:
+        task["options"]["headers"] = with_ids(task["options"].get("headers") or {}, header, ids)
 
 
 def plan(node: Node) -> Plan:

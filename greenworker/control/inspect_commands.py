@@ -129,8 +129,9 @@ def _parked(node: Node, listed: set[tuple[str, str]]) -> Iterator[dict[str, Any]
             if message.eta is None or message.eta <= now:  # it waits for a rate limit, or is on its way to a worker
                 continue
             key = message.id, message.eta.isoformat()
-            is_revoked = node.revocations.covers_any(message.id, stamps_of(message), exists_since(envelope))
-            if key not in listed and not is_revoked:
+            since = exists_since(envelope)
+            is_revoked = node.revocations.covers_any(message.id, stamps_of(message), since)
+            if key not in listed and not is_revoked and not node.revocations.covering_job(message, since):
                 listed.add(key)
                 route = {"exchange": "", "routing_key": queue, "priority": message.priority, "redelivered": False}
                 request = {**_describe_message(message, len(envelope.body), node), "delivery_info": route}

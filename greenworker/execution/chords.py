@@ -10,6 +10,7 @@ Rules:
 * A failover of the store may lose parts that were counted. The body never runs without them: the last part is counted
   again, and the chord waits for the redeliveries of the others.
 * A task that will never run, because something before it failed, counts as a failed part of its own chord.
+* A chord whose job is revoked does not fail: its body is revoked too.
 * Celery links a chord's errbacks to the chords in its header too. An inner chord leaves those to the outer one, which
   fails with it, so that each is called once.
 """
@@ -32,11 +33,11 @@ from greenworker.base.clock import Clock
 from greenworker.broker.results.groups import GroupStore
 from greenworker.broker.results.record import Part, Record, encode_part, part_record
 from greenworker.broker.results.store import MAX_RESULT_DEPTH, BufferedResults
-from greenworker.errors import ChordError, EncodeError, ResultsError, StateFolderError
+from greenworker.errors import ChordError, EncodeError, ResultsError, StateFolderError, TaskRevokedError
 from greenworker.execution.links import LinkBuilder, as_message, later_tasks, members_of
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.message import TaskMessage
-from greenworker.protocol.results import FAILURE, PENDING, SUCCESS, ResultMeta, decode_exception
+from greenworker.protocol.results import FAILURE, PENDING, REVOKED, SUCCESS, ResultMeta, decode_exception
 from greenworker.protocol.serialization import decode
 
 logger = logging.getLogger(__name__)
@@ -140,7 +141,11 @@ class Chords:
         if error is not None:
             if self._retry(has_ended):
                 return
-            logger.error("Chord %s failed, so its body is not run: %s", last.group, error)
+            if self._is_job_revoked(last):
+                logger.info("Chord %s is revoked, so its body is not run", last.group)
+                error = TaskRevokedError("revoked")
+            else:
+                logger.error("Chord %s failed, so its body is not run: %s", last.group, error)
             outer_parts = [task for task in later_tasks([last.chord]) if is_part(task)]
             later = [errback for task in outer_parts for errback in _errbacks_of(task.chord)]
             self._fail(replace(last, chord=_without_errbacks(last.chord, later)), error)
@@ -226,6 +231,9 @@ class Chords:
     def _mark_ended(self, group: str, *, has_failed: bool) -> None:
         self._groups.end_chord(group)
 
+    def _is_job_revoked(self, part: TaskMessage) -> bool:
+        return False
+
     def _saved_group(self, group: str) -> Any:
         return self._groups.restore_group(group)
 
@@ -272,15 +280,24 @@ class AppChords(Chords):
         meta = self._app.results.get(task_id)
         return PENDING if meta is None else meta.status
 
+    def _is_job_revoked(self, part: TaskMessage) -> bool:
+        return self._builder.is_job_revoked(part)
+
     def _send(self, last: TaskMessage, results: list[Any]) -> None:
         self._builder.send_now(last, last.chord, (results,))
 
     def _fail(self, last: TaskMessage, error: Exception) -> None:
-        for task in _with_errbacks(last.chord, []):
-            task.root_id = last.root_id
-            self._builder.call_errbacks(task, error)
+        if isinstance(
+            error, TaskRevokedError
+        ):  # as for any task that is revoked before it starts, no errback is called
+            state = REVOKED
+        else:
+            state = FAILURE
+            for task in _with_errbacks(last.chord, []):
+                task.root_id = last.root_id
+                self._builder.call_errbacks(task, error)
         for task in later_tasks([last.chord]):
-            stored, meta = threading.Event(), ResultMeta.of(task, FAILURE, error, date_done=self._clock.utcnow())
+            stored, meta = threading.Event(), ResultMeta.of(task, state, error, date_done=self._clock.utcnow())
             self._store.store(meta, stored.set)
             if not stored.wait(STORE_TIMEOUT):
                 raise ResultsError(f"the failure of task {task.id} was not stored within {STORE_TIMEOUT:g} s")

@@ -203,8 +203,8 @@ class TaskExecutor:
         message = request.message
         revocations = self._revocations
         has_revocations = revocations.by_id or revocations.by_stamp
-        if has_revocations and revocations.covers(message, request.delivery):
-            return Revoked("revoked")
+        if has_revocations and (revoked := revocations.outcome_for(message, request.delivery)):
+            return revoked
         if message.expires is not None and message.expires <= self._clock.utcnow():
             return Revoked("expired")
         if SENT_AGAIN in message.headers and may_block and self._settler.has_result(request):

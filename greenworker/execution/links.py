@@ -57,6 +57,7 @@ class LinkBuilder:
         self._clock = clock
         self._errbacks = errbacks
         self.on_unsent: Callable[[list[TaskMessage], Exception], None] = lambda tasks, exc: None  # set by the settler
+        self.is_job_revoked: Callable[[TaskMessage], bool] = lambda task: False  # set by the worker
 
     # --- in the slot --------------------------------------------------------------------------------------------
 
@@ -181,12 +182,13 @@ def is_terminated(outcome: Outcome) -> bool:
 def abandoned_by(message: TaskMessage, outcome: Outcome) -> list[TaskMessage]:
     """Return the tasks of the chain of ``message`` that get its outcome as their result, because they will not run.
 
-    After a task that was revoked before it started they stay pending, as in Celery, unless a chord waits for one.
+    After a task that was revoked before it started they stay pending, as in Celery, unless a chord waits for one,
+    or the whole job is revoked.
     """
     if not message.chain or not (outcome.result_state == FAILURE or isinstance(outcome, Revoked)):
         return []
     tasks = later_tasks(message.chain)
-    skipped = isinstance(outcome, Revoked) and not is_terminated(outcome)
+    skipped = isinstance(outcome, Revoked) and not is_terminated(outcome) and not outcome.with_job
     return [] if skipped and not any(task.chord for task in tasks) else tasks
 
 
@@ -232,6 +234,7 @@ def as_message(signature: Any) -> TaskMessage:
         errbacks=[errback] if errback else _field(options, "link_error", list),
         chain=_field(options, "chain", list),
         chord=_field(options, "chord", dict),
+        headers=_field(options, "headers", dict) or {},
     )
 
 

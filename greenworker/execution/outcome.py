@@ -137,11 +137,13 @@ class Ignored(Outcome):
 class Revoked(Outcome):
     """The task was skipped or terminated. ``reason`` is "expired", "revoked", "terminated" or "superseded by ID".
 
-    ``signum`` is the signal that the command ``terminate`` has named.
+    ``signum`` is the signal that the command ``terminate`` has named. ``with_job`` has the revoked ids and stamps that
+    cover the task as a part or a descendant: see protocol/lineage.
     """
 
     reason: str
     signum: int | None = None
+    with_job: tuple[str, ...] = ()
 
     state = result_state = REVOKED
 

@@ -29,8 +29,10 @@ from greenworker.base.threads import QueueThread
 from greenworker.broker.delivery import Delivery
 from greenworker.broker.task_stores import RevokedTasks, RevokeStore
 from greenworker.errors import BrokerError, StateFolderError
+from greenworker.execution.outcome import Revoked
 from greenworker.execution.state_table import StateTable
 from greenworker.protocol.control_state import UNDO
+from greenworker.protocol.lineage import PART_OF, ancestor_stamps, wholes_of
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.revoke_times import MARKER, RevokeTime, read_times, with_marker
 from greenworker.protocol.stamps import stamps_of
@@ -109,8 +111,32 @@ class Revocations:
         found = self.by_id.get(task_id)
         return found is not None and (found[0] >= self._in_force_since or task_id in self._reported_ids.entries)
 
+    def outcome_for(self, message: TaskMessage, delivery: Delivery) -> Revoked | None:
+        """Return the outcome of a task that is revoked, or None."""
+        may_have_job = PART_OF in message.headers or self.by_stamp  # this runs for every message
+        if may_have_job and (with_job := self.covering_job(message, exists_since(delivery.envelope))):
+            return Revoked("revoked", with_job=with_job)
+        if self._covers_itself(message, delivery):
+            return Revoked("revoked")
+        return None
+
     def covers(self, message: TaskMessage, delivery: Delivery) -> bool:
         """Return whether the task of ``message`` is revoked."""
+        return self.outcome_for(message, delivery) is not None
+
+    def covering_job(self, message: TaskMessage, since: float) -> tuple[str, ...]:
+        """Return the ids and stamps that revoke a task as a part or a descendant. ``since`` is as in ``covers_any``."""
+        found = [each for each in wholes_of(message) if self.covers_any(each, (), since)]
+        if self.by_stamp:
+            found += [each for each in ancestor_stamps(message) if self.covers_any("", [each], since)]
+        return tuple(found)
+
+    def is_job_revoked(self, message: TaskMessage) -> bool:
+        """Like ``covering_job``, for a step whose envelope is not at hand, or that is known only by its signature."""
+        since = message.sent_at if isinstance(message.sent_at, int) else 0.0
+        return bool(self.covering_job(message, since))
+
+    def _covers_itself(self, message: TaskMessage, delivery: Delivery) -> bool:
         stamps = stamps_of(message) if message.stamps and self.by_stamp else ()
         if not stamps and message.id not in self.by_id:
             return False

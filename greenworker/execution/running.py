@@ -19,6 +19,8 @@ from greenworker.execution.outcome import Outcome, Requeued, Revoked, TimedOut
 from greenworker.execution.request import IllegalStageError, Move, Request, Stage
 from greenworker.execution.settlement import Settler
 from greenworker.pool.base import Pool, Run
+from greenworker.protocol.lineage import ancestor_stamps, wholes_of
+from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.stamps import stamps_of
 
 logger = logging.getLogger(__name__)
@@ -37,12 +39,16 @@ class RunningTasks:
         self._settler = settler
 
     def find(self, ids: Collection[str], stamps: Collection[str] = ()) -> list[Request]:
-        """Return the running requests with one of these ids or stamps."""
-        return [
-            request
-            for request in self._ledger.at(Stage.RUNNING)
-            if request.id in ids or (stamps and not set(stamps).isdisjoint(stamps_of(request.message)))
-        ]
+        """Return the running requests with one of these ids or stamps, and the parts of those ids."""
+        wanted_ids = set(ids)
+        wanted_stamps = set(stamps)
+
+        def is_wanted(message: TaskMessage) -> bool:
+            if not wanted_ids.isdisjoint([message.id, *wholes_of(message)]):
+                return True
+            return bool(stamps) and not wanted_stamps.isdisjoint([*stamps_of(message), *ancestor_stamps(message)])
+
+        return [request for request in self._ledger.at(Stage.RUNNING) if is_wanted(request.message)]
 
     def terminate(
         self,

@@ -352,11 +352,13 @@ class Execution:
     def _make_settler(self, dead_letters: DeadLetters) -> Settler:
         worker, engine = self._worker, self._worker.engine
         errbacks = TimedCalls(worker.timer, ERRBACK_TIMEOUT, limits=worker.capabilities.limits)
+        links = engine.links(self.app, self.app.result_store, clock=worker.clock, errbacks=errbacks)
+        links.is_job_revoked = self._revocations.is_job_revoked
         return engine.settler(
             app=self.app,
             results=self.app.result_store,
             replacer=self.replacer,
-            links=engine.links(self.app, self.app.result_store, clock=worker.clock, errbacks=errbacks),
+            links=links,
             dead_letters=dead_letters,
             ledger=worker.ledger,
             clock=worker.clock,

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from greenworker.app.client import Client
 from greenworker.base.threads import Pacer, QueueThread
 from greenworker.errors import GreenworkerError, TaskRevokedError
-from greenworker.protocol.results import RETRY, REVOKED, ResultMeta
+from greenworker.protocol.results import READY_STATES, REVOKED, STARTED, ResultMeta
 from greenworker.settings.urls import is_rpc
 
 logger = logging.getLogger(__name__)
@@ -70,10 +70,15 @@ class RevokedResults:
                 self._app.results.forget(task_id)
 
     def _unfinished(self, ids: Sequence[str]) -> Iterator[str]:
-        return (task_id for task_id, meta in self._read(ids) if meta is None or meta.status == RETRY)
+        return (task_id for task_id, meta in self._read(ids) if _may_be_waiting(meta))
 
     def _read(self, ids: Sequence[str]) -> Iterator[tuple[str, ResultMeta | None]]:
         pacer = Pacer()
         for task_id in ids:
             pacer.step()
             yield task_id, self._app.results.get(task_id)
+
+
+def _may_be_waiting(meta: ResultMeta | None) -> bool:
+    """A state of the project's own may be the progress of a workflow, whose last task has yet to be sent."""
+    return meta is None or meta.status not in {STARTED, *READY_STATES}

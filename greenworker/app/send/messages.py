@@ -26,6 +26,7 @@ from greenworker.broker.publisher import Outgoing
 from greenworker.errors import MalformedMessage
 from greenworker.protocol import fields
 from greenworker.protocol.display import bounded_repr
+from greenworker.protocol.lineage import ANCESTORS, note_ancestors
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, embed, encode_body
 from greenworker.protocol.signing import SIGNATURE_HEADER
 from greenworker.settings.model import Settings
@@ -153,6 +154,8 @@ def new_message(
     if options:
         _check_options(name, options)
         _add_options(message, options, now)
+    if parent is not None and parent.message is not None:
+        note_ancestors(message, parent.message)
     return message
 
 
@@ -333,6 +336,7 @@ class MessageTemplate:
         self._settings = settings
         self._destination = outgoing.routing_key, outgoing.exchange, outgoing.queue
         self._headers = {**outgoing.envelope.headers, "argsrepr": "", "kwargsrepr": ""}
+        self._headers.pop(ANCESTORS, None)
         self._properties = dict(outgoing.envelope.properties)
         self._time_limits = message.time_limit, message.soft_time_limit
         self._argsrepr, self._kwargsrepr = options.get("argsrepr"), options.get("kwargsrepr")
@@ -345,7 +349,7 @@ class MessageTemplate:
         return settings is self._settings and options == self._options and _value_types(options) == self._value_types
 
     def outgoing(self, message: TaskMessage, sent_at: datetime) -> Outgoing:
-        """Build a message from the template and the arguments, ids, ``origin`` and ``reply_to`` of ``message``.
+        """Build a message from the template and the arguments, lineage, ``origin`` and ``reply_to`` of ``message``.
 
         Raises EncodeError.
         """
@@ -363,6 +367,8 @@ class MessageTemplate:
             "kwargsrepr": bounded_repr(kwargs) if self._kwargsrepr is None else self._kwargsrepr,
             "origin": message.origin,
         }
+        if ANCESTORS in message.headers:
+            headers[ANCESTORS] = message.headers[ANCESTORS]
         properties = {
             **self._properties,
             "correlation_id": message.correlation_id or message.id,

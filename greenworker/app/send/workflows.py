@@ -13,6 +13,7 @@ from typing import Any, cast
 
 from greenworker.app import workflow
 from greenworker.app.client import Client
+from greenworker.app.context import worker_context
 from greenworker.app.options import SendOptions
 from greenworker.app.result import AsyncResult, GroupResult, Result
 from greenworker.app.send import outages
@@ -25,6 +26,7 @@ from greenworker.app.workflow import CHAIN, CHORD, GROUP, Node
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.transactions import CALLER
 from greenworker.errors import AppError, EncodeError, ResultsAwayError, ResultsError, StateFolderError
+from greenworker.protocol.lineage import ANCESTORS, handed_down
 from greenworker.settings.secrets import mask
 from greenworker.settings.urls import NO_RESULTS, is_rpc
 
@@ -33,10 +35,15 @@ logger = logging.getLogger(__name__)
 OUTLINE_SUFFIX = ".outline"  # added to a workflow's id to store its outline among the groups
 
 
-def send(app: Client, node: Node) -> Result:
-    """Send a normalized workflow and return its result, once the broker has confirmed its first tasks."""
+def send(app: Client, node: Node, wholes: Sequence[str] = ()) -> Result:
+    """Send a normalized workflow and return its result, once the broker has confirmed its first tasks.
+
+    A replacement is part of the same ``wholes`` as the task that it replaces.
+    """
     _check(app, node)
     workflow.assign_ids(node, app.reply_address())
+    workflow.mark_parts(node, wholes)
+    _mark_ancestors(node)
     plan = workflow.plan(node)
     try:
         prepared = [each for call in plan.calls for each in _prepare(app, call)]
@@ -61,6 +68,16 @@ def send(app: Client, node: Node) -> Result:
     if node["subtask_type"] is not None:
         _store_outline(app, result.id, node)
     return result
+
+
+def _mark_ancestors(node: Node) -> None:
+    """Later steps need these too: a worker has only their signatures when it ends a chord without them."""
+    context = worker_context()
+    if context is None or context.message is None or node["subtask_type"] is None:
+        return
+    ancestors = handed_down(context.message)
+    for task in workflow.tasks_in(node):
+        workflow.add_ids(task, ANCESTORS, ancestors)
 
 
 def send_eagerly(app: Client, node: Node) -> Result:

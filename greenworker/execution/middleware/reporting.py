@@ -109,8 +109,8 @@ def describe(request: Request, outcome: Outcome, *, shows_value: bool = True) ->
             text = f"rejected its message: {reason}"
         case Ignored():
             text = "asked to be ignored"
-        case Revoked(reason):
-            text = _describe_revoked(request, reason)
+        case Revoked():
+            text = _describe_revoked(request, outcome)
         case Requeued(at_checkpoint=True):
             text = f"stopped at a checkpoint and is requeued to {request.delivery.queue}: the worker is shutting down"
         case Requeued(terminated):
@@ -128,7 +128,10 @@ def _describe_requeued(request: Request, outcome: Outcome, reason: str) -> str:
     return f"is requeued to {request.delivery.queue}: {reason}"
 
 
-def _describe_revoked(request: Request, reason: str) -> str:
+def _describe_revoked(request: Request, outcome: Revoked) -> str:
+    reason = outcome.reason
+    if outcome.with_job:
+        return f"was skipped: its job is revoked, as {shorten(shlex.join(outcome.with_job))}"
     if reason != "revoked":
         return "was terminated" if reason == "terminated" else f"was skipped: {reason}"
     names = shorten(shlex.join([request.id, *stamps_of(request.message)]))

@@ -149,8 +149,8 @@ class Dispatcher:
             self.nameless.add(message.task)
         revocations = self._revocations
         has_revocations = revocations.by_id or revocations.by_stamp
-        if has_revocations and revocations.covers(message, request.delivery):
-            request.stopping = Revoked("revoked")
+        if has_revocations and (revoked := revocations.outcome_for(message, request.delivery)):
+            request.stopping = revoked
         elif message.expires is not None or message.eta is not None:
             now = self._clock.utcnow()
             if message.expires is not None and message.expires <= now:
