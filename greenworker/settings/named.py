@@ -244,6 +244,11 @@ class TaskPatternSettings(PatternSettings):
 _SCOPE = Choice(("worker", "cluster"))
 _KEY = r"per\s+(host\s+of\s+)?(header|argument)\s+\S+"
 _PER_KEY = rf"(\s+{_KEY})?"
+_PERIOD = r"/([1-9]\d{0,4})?[smhd]"
+_ONE_RATE = rf"\d{{1,12}}(\.\d{{1,9}})?{_PERIOD}"
+_QUOTA = rf"\d{{1,12}}{_PERIOD}"  # in a list, or with a weight
+_WEIGHTED_QUOTA = rf"{_QUOTA}(\s+of\s+(header|argument)\s+[^\s,]+)?"
+TASK_RATES = rf"({_ONE_RATE}|{_WEIGHTED_QUOTA}(\s*,\s*{_WEIGHTED_QUOTA})*)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -383,8 +388,13 @@ class HostSettings(PatternSettings):
     )
     running_scope: str = setting("worker", _SCOPE, "Whether max_running applies per worker or across all workers.")
     rate_limit: str | None = optional(
-        Text("RATE", "a rate such as 100/s, 10/m or 1/h", r"\d{1,9}(\.\d{1,9})?/[smh]"),
-        "Maximum number of calls that start per second, minute or hour. 0/s means no limit.",
+        Text(
+            "RATE,...",
+            "a rate such as 100/s, 10/m, 1/h, 10000/d or 100/10s, or a list of whole numbers such as 500/m, 10000/d",
+            rf"{_ONE_RATE}|{_QUOTA}(\s*,\s*{_QUOTA})+",
+        ),
+        "Maximum number of calls that start per second, minute, hour or day, or a list of such rates. 0/s means no "
+        "limit.",
         default_note="no limit",
     )
     burst: int = setting(

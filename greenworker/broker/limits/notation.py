@@ -1,6 +1,6 @@
 """The syntax of a task's limits, and the keys that decide which calls share a limit.
 
-rate_limit  = 100/s | 10/m | 1/h | 10/m per argument account (with a key only in [limit PATTERN])
+rate_limit  = 100/s | 10000/d | 100/10s | 500/m, 60000/m of argument tokens | 10/m, 1000/d per argument account
 pause_after = 20 failures in 1m | 20 failures in 1m per header host
 max_running = 5 | 2 per header tenant | 2 per argument customer | 2 per argument order.customer
 fair        = per header tenant | per argument customer | no
@@ -14,6 +14,7 @@ from __future__ import annotations
 import functools
 import inspect
 import logging
+import math
 import re
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
@@ -31,6 +32,7 @@ from greenworker.protocol.serialization import AdvisingEncoder, needs_conversion
 
 logger = logging.getLogger(__name__)
 
+RATE_FORMS = '"100/s", "10/m", "1/h", "10000/d", "100/10s" or "500/m, 60000/m of argument tokens"'
 MAX_RUNNING_FORMS = '"5", "2 per header tenant", "2 per argument customer" or "4 per host of argument url"'
 UNIQUE_FORMS = '"by args for 1h" or "by argument order for 10m"'
 FAIR_FORMS = '"per argument customer", "per header tenant", "per host of argument url" or "no"'
@@ -42,7 +44,8 @@ HOST_SUFFIX = ".host"  # ends its name, which so differs from that of the whole 
 _MAX_RUNNING = re.compile(r"([1-9]\d{0,5})(?:\s+per\s+((?:host\s+of\s+)?(?:header|argument))\s+(\S+))?")
 _FAIR = re.compile(r"per\s+((?:host\s+of\s+)?(?:header|argument))\s+(\S+)")
 _UNIQUE = re.compile(r"by\s+(?:(args)|((?:host\s+of\s+)?argument)\s+(\S+))\s+for\s+(\S+)")
-_RATE_SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0}
+_RATE = re.compile(r"([^/\s]+)\s*(?:/\s*([1-9]\d{0,4})?([smhdSMHD])?)?(?:\s+of\s+(header|argument)\s+(\S+))?")
+_RATE_SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 _DIGEST_LENGTH = 20  # hex digits: 80 bits, so that keys never collide by chance
 
 
@@ -166,21 +169,80 @@ class Unique:
     period: float
 
 
-def parse_rate(rate: str | float | None) -> float | None:
-    """Parse ``"100/s"``, ``"10/m"``, ``"1/h"`` or a number into starts per second. None or 0 returns None.
+@record
+class Quota:
+    """One rate of a ``rate_limit``: ``count`` in ``period`` seconds.
 
-    This is the syntax of Celery's ``Task.rate_limit``. Raises ValueError for anything else.
+    It counts starts, unless it has a ``weight``, such as "argument tokens" or "header cost".
+    """
+
+    count: float
+    period: float
+    weight: str = ""
+
+    @property
+    def per_second(self) -> float:
+        """The count per second."""
+        return self.count / self.period
+
+    @property
+    def label(self) -> str:
+        """What is counted, and for how long."""
+        return f"{self.period:.0f} {self.weight}"
+
+
+def parse_rates(rate: str | float | None) -> tuple[Quota, ...]:
+    """Parse a ``rate_limit`` without its key. Rates of 0 mean no limit, and are left out. Raises ValueError.
+
+    This includes the syntax of Celery's ``Task.rate_limit``, in which a number is per second.
     """
     if rate is None:
-        return None
-    count, _, per = str(rate).strip().partition("/")
+        return ()
+    lowest: dict[str, Quota] = {}
+    for part in str(rate).split(","):
+        quota = _parse_quota(part.strip(), rate)
+        if 0 < quota.count <= lowest.get(quota.label, quota).count:
+            lowest[quota.label] = quota
+    quotas = list(lowest.values())
+    if not is_plain(quotas) and not all(quota.count.is_integer() for quota in quotas):
+        raise ValueError(
+            f'expected a rate in whole numbers in a list or with a weight, got {rate!r}; write "1/2s" for "0.5/s"'
+        )
+    return tuple(quotas)
+
+
+def _parse_quota(part: str, rate: str | float) -> Quota:
+    invalid = ValueError(f"expected a rate such as {RATE_FORMS}, got {rate!r}")
+    found = _RATE.fullmatch(part)
+    if found is None:
+        raise invalid
+    number, multiple, unit, kind, name = found.groups()
     try:
-        starts = float(count) / _RATE_SECONDS[per.strip().lower() or "s"]
-    except (ValueError, KeyError):
-        raise ValueError(f'expected a rate such as "100/s", "10/m" or "1/h", got {rate!r}') from None
-    if starts < 0:
+        count = float(number)
+    except ValueError:
+        raise invalid from None
+    if math.isnan(count) or (multiple and not unit):
+        raise invalid
+    if count < 0:
         raise ValueError(f"expected a rate that is not negative, got {rate!r}")
-    return starts or None
+    period = int(multiple or 1) * _RATE_SECONDS[(unit or "s").lower()]
+    return Quota(count, period, f"{kind} {name}" if kind else "")
+
+
+def is_plain(quotas: Sequence[Quota]) -> bool:
+    """Return whether these are at most one rate without a weight, which only needs evenly spaced starts."""
+    return len(quotas) <= 1 and not any(quota.weight for quota in quotas)
+
+
+def spreading(quotas: Sequence[Quota]) -> list[Quota]:
+    """Return the rates that set the pace of the starts, which are those with the shortest period."""
+    shortest = min((quota.period for quota in quotas), default=0.0)
+    return [quota for quota in quotas if quota.period == shortest]
+
+
+def parse_rate(rate: str | float | None) -> float | None:
+    """Like ``parse_rates``, but return the starts per second if each weighs 1, or None if there is no limit."""
+    return min((quota.per_second for quota in spreading(parse_rates(rate))), default=None)
 
 
 def parse_max_running(where: str, given: str | int, function: Callable[..., Any]) -> MaxRunning:

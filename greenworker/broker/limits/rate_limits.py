@@ -112,6 +112,11 @@ class Rate:
         """The least seconds between starts in this worker."""
         return 1 / self.rate
 
+    @property
+    def memory(self) -> float:
+        """The seconds after its last start from which a new Rate would behave the same."""
+        return self.burst * self.interval
+
     def delay(self, now: float, waiting: int) -> float:
         """Return the seconds until the next of ``waiting`` tasks may start, or 0 or less if it may now."""
         raise NotImplementedError

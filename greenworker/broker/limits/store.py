@@ -8,6 +8,7 @@ A store holds these things:
 * For each rate limit, the time of the next free start.
 * The state of each circuit breaker, as a text that only broker/limits/breaker.py reads.
 * The recent calls of each key of ``debounce``, as a text that only broker/limits/debounce.py reads.
+* What has been used of each list of rates, as such a text that only broker/limits/quotas.py reads.
 * A list of side queues: broker queues for messages that must wait for a permit. Each has a mark that changes whenever
   a message is added. A holder that releases a permit passes the mark that the queue had when it was found empty. If
   the mark has changed since, the store refuses: the holder keeps the permit and checks the queue again. So no message
@@ -209,6 +210,9 @@ class LimitStore(Protocol):
 
     def reserve_all(self, claims: Sequence[StartsClaim]) -> list[Starts]:
         """Reserve the next free starts for each claim, in order (see next_starts). Idle limits are forgotten."""
+
+    def read_clock(self) -> float:
+        """Return the store's time in seconds since 1970, on which workers agree even if their own clocks differ."""
 
     def read_breakers(self, names: Sequence[str]) -> list[str]:
         """Return the state of each breaker, or "" if it has none."""

@@ -153,6 +153,9 @@ class PostgresLimits:
         rows = self._database.call(_RESERVE_STARTS, asked, HORIZON)
         return [Starts(delay, count) for delay, count in rows]
 
+    def read_clock(self) -> float:
+        return float(self._database.value("SELECT extract(epoch FROM clock_timestamp())::float8"))
+
     def read_breakers(self, names: Sequence[str]) -> list[str]:
         scoped = TextArray(map(self._scoped, names))
         found: dict[str, str] = dict(self._database.call(f"{_BREAKERS} AND name = ANY ($1)", scoped))

@@ -7,7 +7,7 @@ Keys, after the prefix ``greenworker:``:
 * ``places:NAME``, a sorted set of permits: holder -> expiry of its lease (milliseconds)
 * ``rate:NAME``, a string: the time of the next free start (microseconds)
 * ``breaker:NAME``, a string: a circuit breaker's state; ``breakers``, a sorted set: name of an open one -> its expiry
-* ``burst:NAME``, a string: the recent calls of one key of ``debounce``
+* ``burst:NAME``, a string: the recent calls of one key of ``debounce``, or what has been used of a list of rates
 * ``side_queues``, a sorted set: entry of a side queue -> its mark (the time of its last change, in microseconds)
 * ``work:NAME``, a hash: the TaskLocation of a unique lock's holder, when it was reported, and from when it applies
 * ``emptied`` and ``given_up``, sorted sets: purged queue, or id of a revoked task -> time of the report (microseconds)
@@ -222,6 +222,9 @@ return ARGV[3]
 """
 )
 
+# KEYS: any of ours, which selects the server in a cluster. Returns microseconds.
+READ_CLOCK = Script(_CLOCK + "return now_us")
+
 # KEYS: burst. ARGV: the old text, the new one, TTL (ms).
 SWAP_BURST = Script("""
 local found = redis.call('GET', KEYS[1]) or ''
@@ -356,6 +359,9 @@ class RedisLimits:
             for each in claims
         ]
         return [Starts(delay / 1e6, count) for delay, count in self._call(calls)]
+
+    def read_clock(self) -> float:
+        return int(self._call([READ_CLOCK([self._our_key(SIDE_QUEUES)])])[0]) / 1e6
 
     def read_breakers(self, names: Sequence[str]) -> list[str]:
         return [state.decode() for state in self._call([READ_BREAKER([self._breaker_key(name)]) for name in names])]

@@ -183,6 +183,9 @@ class SqliteLimits:
             tx.execute("DELETE FROM rates WHERE free_at < ?", (now,))
             return [_reserve(tx, claim, now) for claim in claims]
 
+    def read_clock(self) -> float:
+        return time.time()
+
     def read_breakers(self, names: Sequence[str]) -> list[str]:
         rows = self._opened().read(
             "SELECT name, state FROM breakers WHERE name IN (SELECT value FROM json_each(?)) AND ends_at > ?",

@@ -47,11 +47,11 @@ def test_a_block_is_blamed_on_the_helper_that_took_most_time(open_scene: OpenSce
 @pytest.mark.parametrize("kind", ["celery", "native"])
 def test_a_rate_per_day_is_refused_without_a_traceback(open_scene: OpenScene, kind: str) -> None:
     shop = open_shop(open_scene, kind)
-    shop.environ["RATE"] = "10/d"
+    shop.environ["RATE"] = "10/w"
     for command in (["worker"], ["check-config", "--import"]):
         done = shop.run(*command)
         assert done.returncode and "Traceback" not in done.stderr, done.stderr
-        assert "shop.daily" in done.stderr and "'10/d'" in done.stderr and "1/h" in done.stderr
+        assert "shop.daily" in done.stderr and "'10/w'" in done.stderr and "1/h" in done.stderr
 
 
 @pytest.mark.parametrize("isolation", ["green", "process"])

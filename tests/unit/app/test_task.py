@@ -145,7 +145,8 @@ def test_defaults_match_celery_except_acks_late(app: App) -> None:
         (
             {"rate_limit": "fast"},
             ValueError,
-            'rate_limit: expected a rate such as "100/s", "10/m" or "1/h", got \'fast\'',
+            'rate_limit: expected a rate such as "100/s", "10/m", "1/h", "10000/d", "100/10s" or "500/m, '
+            "60000/m of argument tokens\", got 'fast'",
         ),
         ({"time_limit": "1m"}, ValueError, "time_limit: expected seconds from 0 to 1000000000, got '1m'"),
         ({"soft_time_limit": -1}, ValueError, "soft_time_limit: expected seconds from 0 to 1000000000, got -1"),

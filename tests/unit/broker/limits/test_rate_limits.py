@@ -67,7 +67,9 @@ def test_parse_rate(text: str | float | None, per_second: float | None) -> None:
     assert parse_rate(text) == per_second
 
 
-@pytest.mark.parametrize("text", ["fast", "10/d", "/s", "-1/s", "1/s/s"])
+@pytest.mark.parametrize(
+    "text", ["fast", "10/w", "1/0s", "1/10", "1/s,", "0.5/s, 9/m", "1/s of tokens", "nan", "/s", "-1/s", "1/s/s"]
+)
 def test_invalid_rate_raises_value_error(text: str) -> None:
     with pytest.raises(ValueError, match="expected a rate"):
         parse_rate(text)
