@@ -207,7 +207,7 @@ def _host(section: str, pattern: str, limits: HostSettings, patterns: Iterable[s
         advice = "leave out any scheme and path, and put an IPv6 address in brackets"
         yield Violation(names, f"[{section}] expected {expected}; {advice}")
     for scope, key in ("running_scope", "max_running"), ("rate_scope", "rate_limit"):
-        if getattr(limits, scope) == "cluster" and getattr(limits, key) is None:
+        if getattr(limits, scope) == "cluster" and getattr(limits, key) is None and not limits.obey_retry_after:
             yield Violation(names, f"[{section}] {scope} has no effect by itself; expected {key} in this section too")
     if limits.burst > 1 and limits.rate_limit is None:
         yield Violation(names, f"[{section}] burst has no effect by itself; expected rate_limit in this section too")

@@ -403,6 +403,12 @@ class HostSettings(PatternSettings):
         "How many calls may start at once under rate_limit, after a time in which none has started.",
     )
     rate_scope: str = setting("worker", _SCOPE, "Whether rate_limit applies per worker or across all workers.")
+    obey_retry_after: bool | None = optional(
+        Boolean(),
+        "Whether a 429 or 503 with a Retry-After header holds the other calls to the host for that time, up to an "
+        "hour. That applies across all workers if this section, or one of the host's limits, has the scope cluster.",
+        default_note="no",
+    )
 
 
 def split_host(host: str) -> tuple[str, str]:

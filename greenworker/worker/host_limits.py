@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from greenworker.app.services import limit_store
@@ -12,13 +13,16 @@ from greenworker.base.last_steps import last_steps
 from greenworker.broker.limits.calls.arbiter import Arbiter, Job
 from greenworker.broker.limits.calls.gate import CallGate
 from greenworker.broker.limits.calls.held_up import HeldUpCalls
+from greenworker.broker.limits.calls.holds import Hold, SharedHold
 from greenworker.broker.limits.calls.host_rate import HostRate
 from greenworker.broker.limits.calls.line import Line
 from greenworker.broker.limits.calls.link import child_gate
 from greenworker.broker.limits.calls.own import IS_OWN_CALL
 from greenworker.broker.limits.calls.permits import SharedPermits
-from greenworker.broker.limits.calls.rules import HostLimit, HostRules
+from greenworker.broker.limits.calls.rules import HostLimit, HostRules, has_cluster_scope
 from greenworker.broker.limits.client import LimitClient
+from greenworker.broker.limits.notation import is_plain, parse_rates
+from greenworker.broker.limits.quota_rates import LocalQuotas, SharedQuotas
 from greenworker.broker.limits.rate_limits import Rate, TokenBucket
 from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.request import Request
@@ -50,10 +54,12 @@ class HostLimits:
     def __init__(self, worker: WorkController, hub_calls: HubCalls) -> None:
         settings = worker.settings
         self._worker = worker
-        is_shared = any("cluster" in (each.running_scope, each.rate_scope) for each in settings.hosts.values())
+        is_shared = any(map(has_cluster_scope, settings.hosts.values()))
         store = limit_store(settings, create=True) if is_shared or settings.worker.processes else None
         self._client = None if store is None else LimitClient(store, settings.broker.lease_timeout)
-        self.arbiter = Arbiter(HostRules(settings.hosts), self._make_line, hub_calls.call, self._client)
+        self.arbiter = Arbiter(
+            HostRules(settings.hosts), self._make_line, hub_calls.call, self._client, self._make_hold
+        )
         self.middleware = OpenCalls(self.arbiter.gate)
 
     def start(self) -> None:
@@ -107,18 +113,32 @@ class HostLimits:
         held_up = HeldUpCalls(name_in_scope, limit.max_running, requests, time.monotonic, call_soon)
         return Line(limit.max_running, rate, permits, held_up)
 
+    def _make_hold(self, limit: HostLimit, call_soon: Callable[[Job], None]) -> Hold:
+        name = f"[host {limit.key}]"
+        requests = self.arbiter.requests
+        is_cluster = limit.hold_scope == "cluster"
+        if requests is None or not (is_cluster or self._worker.settings.worker.processes):
+            return Hold()
+        name_in_scope = name if is_cluster else f"{name}@{self._worker.family}"
+        return SharedHold(name_in_scope, requests, time.monotonic, call_soon)
+
     def _make_rate(self, name: str, limit: HostLimit, call_soon: Callable[[Job], None]) -> Rate | None:
         """A worker's rate is divided among its processes, and without a store, the cluster's among the nodes."""
-        worker = self._worker
-        rate: Rate
         if limit.rate is None:
             return None
-        if limit.section.rate_scope != "cluster":
-            rate = TokenBucket(limit.rate, lambda: worker.settings.worker.processes or 1)
-        elif self.arbiter.requests is None:
-            rate = TokenBucket(limit.rate, lambda: worker.consumer.cluster.members.count)
+        scope = limit.section.rate_scope
+        quotas = parse_rates(limit.section.rate_limit)
+        requests = self.arbiter.requests
+        clock = self._worker.clock
+        rate: Rate
+        if scope != "cluster" or requests is None:
+            count_sharers = partial(self.count_sharers, scope)
+            rate = TokenBucket(limit.rate, count_sharers) if is_plain(quotas) else LocalQuotas(quotas, count_sharers)
+        elif is_plain(quotas):
+            rate = HostRate(name, limit.rate, requests, clock, call_soon)
         else:
-            rate = HostRate(name, limit.rate, self.arbiter.requests, worker.clock, call_soon)
+            client = requests.client
+            rate = SharedQuotas(name, quotas, calls=client, clock=clock, call_soon=call_soon, on_granted=lambda: None)
         rate.burst = limit.section.burst
         return rate
 

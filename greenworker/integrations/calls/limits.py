@@ -11,6 +11,7 @@ Rules:
 from __future__ import annotations
 
 import queue
+import time
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
+from greenworker.base.retry_after import MAX_RETRY_AFTER, parse_retry_after
 from greenworker.broker.limits.calls.gate import CallGate, Turn
 from greenworker.green.patching import call_when_imported
 from greenworker.integrations.calls.aiohttp import session_host
@@ -28,6 +30,7 @@ from greenworker.integrations.calls.reading import AiohttpReading, follow_file, 
 from greenworker.integrations.calls.smtp import mail_server
 
 FIRST_ERROR = 400  # of the HTTP statuses
+OVERLOADED = (429, 503)  # the statuses whose Retry-After concerns all calls to the host
 TURN = "_greenworker_turn"  # an attribute of a connection or a response
 SERVER = "_greenworker_limited_server"  # of an SMTP connection, like the next
 HAS_SENT = "_greenworker_has_sent"
@@ -86,6 +89,15 @@ def _end(turn: Turn | None) -> None:
         turn.end()
 
 
+def _end_with_status(turn: Turn | None, status: int, headers: Any) -> None:
+    """End a call that has its answer."""
+    if turn is None:
+        return
+    if status in OVERLOADED and (seconds := parse_retry_after(headers.get("Retry-After"), time.time())):
+        turn.note_retry_after(min(seconds, MAX_RETRY_AFTER))
+    turn.end()
+
+
 def _give(holder: Any, turn: Turn | None) -> None:
     if turn is not None:
         setattr(holder, TURN, turn)
@@ -132,7 +144,7 @@ def _getresponse(original: Method, connection: Any, /, *args: Any, **kwargs: Any
         _end(turn)
         raise
     if turn is None or response.length == 0 or response.status >= FIRST_ERROR:
-        _end(turn)
+        _end_with_status(turn, response.status, response.headers)
     else:
         _give(response, turn)
         turn.note_answer(follow_file(response.fp))
@@ -247,7 +259,7 @@ def _follow_future_response(response: Any, turn: Turn | None) -> None:
         assert Limits.gate is not None
         Limits.gate.report_unlimited("niquests with multiplexed=True")
     elif response._fp.closed or response.status >= FIRST_ERROR:
-        turn.end()
+        _end_with_status(turn, response.status, response.headers)
     else:
         follow_future(response, turn)
 
@@ -287,7 +299,7 @@ async def _handle_async_request(original: Method, transport: Any, /, request: An
 
 def _follow_stream(response: Any, turn: Turn, *, is_async: bool) -> Any:
     if response.is_closed or response.status_code >= FIRST_ERROR:
-        turn.end()
+        _end_with_status(turn, response.status_code, response.headers)
     else:
         follow_stream(response, turn, is_async=is_async)
     return response
@@ -317,8 +329,22 @@ class _FirstAttempt:
     turn: Turn | None = None
 
 
+@dataclass(slots=True)
+class _Connected:
+    """aiohttp releases the connection of a short response while that starts, before its headers have been looked at."""
+
+    turn: Turn
+    is_starting: bool = False
+    is_released: bool = False
+
+    def on_released(self) -> None:
+        self.is_released = True
+        if not self.is_starting:
+            self.turn.end()
+
+
 _FIRST_ATTEMPT: ContextVar[_FirstAttempt | None] = ContextVar("first_attempt", default=None)
-_CONNECTED: ContextVar[Turn | None] = ContextVar("connected_turn", default=None)  # until its response begins
+_CONNECTED: ContextVar[_Connected | None] = ContextVar("connected_turn", default=None)  # until its response begins
 
 _session_host = guarded(session_host)
 
@@ -350,19 +376,29 @@ async def _connect(original: Method, connector: Any, /, req: Any, *args: Any, **
         _end(turn)
         raise
     if turn is not None:
-        connection.add_callback(turn.end)
-        _CONNECTED.set(turn)
+        connected = _Connected(turn)
+        connection.add_callback(connected.on_released)
+        _CONNECTED.set(connected)
     return connection
 
 
 async def _start_response(original: Method, response: Any, /, *args: Any, **kwargs: Any) -> Any:
-    turn = _CONNECTED.get()
+    connected = _CONNECTED.get()
     _CONNECTED.set(None)
-    result = await original(response, *args, **kwargs)  # after an error, aiohttp closes the connection
-    if turn is None or response.status >= FIRST_ERROR:
-        _end(turn)
+    if connected is None:
+        return await original(response, *args, **kwargs)
+    try:
+        connected.is_starting = True
+        result = await original(response, *args, **kwargs)
+    except BaseException:
+        connected.turn.end()
+        raise
+    finally:
+        connected.is_starting = False
+    if connected.is_released or response.status >= FIRST_ERROR:
+        _end_with_status(connected.turn, response.status, response.headers)
     else:
-        turn.note_answer(AiohttpReading(response))
+        connected.turn.note_answer(AiohttpReading(response))
     return result
 
 

@@ -1,7 +1,8 @@
 """An HTTP server that counts its calls at once. ``/TAG/ACTION/SECONDS`` answers after that time.
 
 With ``slow`` it is the headers that take so long, and with ``stream`` the body. With ``break``, the body is cut off.
-With ``fail`` the status is 503, and ``redirect`` leads to the URL after ``?``. Each TAG has figures of its own.
+With ``fail`` the status is 503, and ``redirect`` leads to the URL after ``?``. With ``busy`` it is 429, and what
+follows the ``?`` is its Retry-After. Each TAG has figures of its own.
 """
 
 from __future__ import annotations
@@ -72,8 +73,9 @@ class Handler(BaseHTTPRequestHandler):
         with suppress(OSError):  # the caller has given up
             with counts.counting(tag):
                 is_refused = counts.running[tag] > self.server.capacity
-                status = 429 if is_refused else {"fail": 503, "redirect": 302}.get(action, 200)
-                head = f"HTTP/1.1 {status} OK\r\nLocation: {location}\r\nContent-Length: 2\r\n\r\no".encode()
+                status = 429 if is_refused else {"fail": 503, "redirect": 302, "busy": 429}.get(action, 200)
+                header = "Retry-After" if action == "busy" else "Location"
+                head = f"HTTP/1.1 {status} OK\r\n{header}: {location}\r\nContent-Length: 2\r\n\r\no".encode()
                 if action == "stream":
                     self.wfile.write(head)
                 time.sleep(0 if is_refused else float(seconds))

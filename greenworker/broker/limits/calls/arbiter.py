@@ -21,7 +21,8 @@ from typing import Any
 from greenworker.base.readable import wait_readable
 from greenworker.base.threads import LoopThread
 from greenworker.broker.limits.calls.backlog import CallBacklog
-from greenworker.broker.limits.calls.gate import ASK, UNLIMITED, UNREAD, CallGate, warn_from_thread
+from greenworker.broker.limits.calls.gate import ASK, RETRY_AFTER, UNLIMITED, UNREAD, CallGate, warn_from_thread
+from greenworker.broker.limits.calls.holds import Hold
 from greenworker.broker.limits.calls.line import Call, Line
 from greenworker.broker.limits.calls.link import ChildLink
 from greenworker.broker.limits.calls.rules import HostLimit, HostRules
@@ -33,11 +34,13 @@ from greenworker.broker.limits.client import LimitClient
 # All in seconds
 RESEND_DELAY = 0.05
 STOP_TIMEOUT = 5.0
+NOTABLE_HOLD = 10.0  # which is logged
 
 type Job = Callable[[], object]
 type LineKey = tuple[str, bool, bool]  # a limit's key, and whether the line has its max_running and its rate
 # Takes a limit, and a function with which any thread can have a job run before the line advances
 type MakeLine = Callable[[HostLimit, Callable[[Job], None]], Line]
+type MakeHold = Callable[[HostLimit, Callable[[Job], None]], Hold]
 
 
 class Arbiter:
@@ -49,6 +52,7 @@ class Arbiter:
         make_line: MakeLine,
         in_hub: Callable[[Callable[[], Any]], Any],
         client: LimitClient | None,
+        make_hold: MakeHold = lambda limit, call_soon: Hold(),
     ) -> None:
         self.gate = CallGate(rules, lambda message: self._post(partial(self._on_message, None, message)), in_hub)
         self.waits = HostWaits()
@@ -56,6 +60,7 @@ class Arbiter:
         self.requests = None if client is None else StoreRequests(client, self._post)  # for the lines
         self._rules = rules
         self._make_line = make_line
+        self._make_hold = make_hold
         self._thread = LoopThread("host-limits", self._serve)
         self._jobs: deque[Job] = deque()
         self._is_woken = False
@@ -149,7 +154,7 @@ class Arbiter:
             run = None if run_id == RUN_ENDED else (caller, run_id)
             limit = self._rules.find(host)
             assert limit is not None
-            line = self._line(limit._replace(rate=None) if limit.rate_key else limit)
+            line = self._line(limit._replace(rate=None, hold_scope="") if limit.rate_key else limit)
             call = Call(caller, number, host, task_name, line, run, time.monotonic(), *flags)
             calls[number] = call
             self.waits.on_arrival(host, limit)
@@ -162,6 +167,8 @@ class Arbiter:
             )
         elif number not in calls:
             return
+        elif kind == RETRY_AFTER:
+            self._hold_host(calls[number], *details)
         elif kind == UNREAD:
             self._unread.add(calls[number])
             self._has_new_unread = True
@@ -172,7 +179,25 @@ class Arbiter:
         key = limit.key, bool(limit.max_running), limit.rate is not None
         if key not in self._lines:
             self._lines[key] = self._make_line(limit, partial(self._post_for_line, key))
-        return self._lines[key]
+        line = self._lines[key]
+        if limit.hold_scope and line.hold is None:  # with shared = yes, a host without it may have made the line
+            line.hold = self._make_hold(limit, partial(self._post_for_line, key))
+        return line
+
+    def _hold_host(self, call: Call, seconds: float) -> None:
+        """Hold the last line that the host's calls pass, or those that are already in it would go ahead."""
+        limit = self._rules.find(call.host)
+        assert limit is not None
+        if not limit.hold_scope:
+            return
+        if limit.rate_key:
+            limit = limit._replace(key=limit.rate_key, max_running=0)
+        hold = self._line(limit).hold
+        assert hold is not None
+        now = time.monotonic()
+        if now >= hold.until and seconds >= NOTABLE_HOLD:
+            warn_from_thread("%s has answered with Retry-After, so its calls wait for %.0f s", call.host, seconds)
+        hold.extend(now, seconds)
 
     def _post_for_line(self, key: LineKey, job: Job) -> None:
         """This takes the key, because with the line it would make a cycle, and a crawler drops lines by thousands."""

@@ -42,6 +42,7 @@ ASK = 0  # the host, the task's name, the run's id, the numbers of the enclosing
 UNREAD = 1  # its response is open, and the task is not reading it
 END = 2  # it has ended, or has given up waiting
 UNLIMITED = 3  # it has 0 for the number, and the name of a client whose calls cannot be limited
+RETRY_AFTER = 4  # the seconds for which its host has asked not to be called
 type Send = Callable[[tuple[Any, ...]], object]
 
 MAX_ENCLOSING = 8
@@ -66,6 +67,10 @@ class Turn:
     def note_answer(self, reading: Reading) -> None:
         """Say that its response has arrived, and that the task has yet to read it."""
         self._gate.note_answer(self.number, reading)
+
+    def note_retry_after(self, seconds: float) -> None:
+        """Say that the host has refused it, and asks for a pause."""
+        self._gate.note_retry_after(self.number, seconds)
 
     def end(self) -> None:
         """Idempotent."""
@@ -181,6 +186,11 @@ class CallGate:
         if self.is_open(number):
             self._answered.add(number)
             self._responses.add(number, self._runs.get(number, RUN_ENDED), reading, time.monotonic())
+
+    def note_retry_after(self, number: int, seconds: float) -> None:
+        """See Turn."""
+        if self.is_open(number) and not self._is_closed:
+            self._send((RETRY_AFTER, number, seconds))
 
     def report_unlimited(self, client: str) -> None:
         """Have the worker warn once that the calls of a client escape the limits."""

@@ -21,6 +21,7 @@ from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
 
 from greenworker.broker.limits.calls.held_up import HeldUpCalls
+from greenworker.broker.limits.calls.holds import Hold
 from greenworker.broker.limits.calls.permits import SharedPermits
 from greenworker.broker.limits.rate_limits import Rate
 
@@ -51,6 +52,7 @@ class Line:
     ) -> None:
         self.rate = rate
         self.permits = permits
+        self.hold: Hold | None = None  # the arbiter sets it once a call comes whose section has obey_retry_after
         self.due_at = math.inf  # when ``advance`` has to be called again, unless something happens before
         self.running: dict[Call, bool] = {}  # with whether it has one of the ``count`` places
         self._held_up = held_up
@@ -87,6 +89,9 @@ class Line:
         if self.permits is not None:
             self.permits.return_overdue(self._places_taken, now)
         while (call := self._next()) is not None:
+            if self.hold is not None and (free_at := self.hold.free_at(now)) > now:
+                self.due_at = free_at
+                break
             if self.rate is not None:
                 if (delay := self.rate.delay(now, self._could_start())) > 0:
                     self.due_at = now + delay
@@ -136,4 +141,6 @@ class Line:
             return False
         if any(each is not None and each.is_asking for each in (self.permits, self._held_up)):
             return False
-        return self.rate is None or now > self._started_at + self.rate.burst * self.rate.interval
+        if self.hold is not None and now < self.hold.until:
+            return False
+        return self.rate is None or now > self._started_at + self.rate.memory

@@ -20,7 +20,8 @@ class HostLimit(NamedTuple):
     """The limits of the calls that have the same ``key``. ``max_running`` is 0 if any number may run at once.
 
     With a ``rate_key``, the rate counts another set of calls than ``max_running`` does. ``section`` has each limit's
-    scope and burst, and ``pattern`` is that of the more specific section from which a limit comes.
+    scope and burst, and ``pattern`` is that of the more specific section from which a limit comes. With
+    ``obey_retry_after``, ``hold_scope`` is the scope of its holds.
     """
 
     key: str
@@ -29,6 +30,7 @@ class HostLimit(NamedTuple):
     section: HostSettings
     pattern: str
     rate_key: str = ""
+    hold_scope: str = ""
 
 
 class HostRules:
@@ -51,12 +53,21 @@ class HostRules:
             if matches(name, wanted_name) and wanted_port in ("", port):
                 patterns.append(pattern)
                 section = self._sections[pattern]
-                if section.max_running == 0 and section.rate_limit is None:
+                if section.max_running == 0 and section.rate_limit is None and not section.obey_retry_after:
                     break
         return MatchingSections(self._sections, patterns)
 
     def _find(self, host: str) -> HostLimit | None:
         matching = self.sections_for(host)
+        limit = self._combine_limits(host, matching)
+        obeying = self._limit(host, matching.source("obey_retry_after"))
+        if obeying is None or not obeying.section.obey_retry_after:
+            return limit
+        limit = limit or obeying._replace(max_running=0, rate=None)
+        is_for_cluster = has_cluster_scope(obeying.section) or has_cluster_scope(limit.section)
+        return limit._replace(hold_scope="cluster" if is_for_cluster else "worker")
+
+    def _combine_limits(self, host: str, matching: MatchingSections[HostSettings]) -> HostLimit | None:
         running = self._limit(host, matching.source("max_running"))
         rate = self._limit(host, matching.source("rate_limit"))
         if running is None or not running.max_running:
@@ -76,6 +87,11 @@ class HostRules:
         name = wanted_name if section.shared else _normalize(host)[0]
         key = f"{name}:{wanted_port}" if wanted_port else name
         return HostLimit(key, section.max_running or 0, parse_rate(section.rate_limit), section, pattern)
+
+
+def has_cluster_scope(section: HostSettings) -> bool:
+    """Return whether either of a section's scopes is the cluster."""
+    return "cluster" in (section.running_scope, section.rate_scope)
 
 
 def _specificity(pattern: str) -> tuple[int, bool, bool]:

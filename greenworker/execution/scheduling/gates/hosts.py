@@ -30,6 +30,8 @@ WAITING_TIME = 5.0
 ARRIVAL_TIME = 0.5  # for which a task that has started is expected to make its call
 STALL_TIME = 10.0  # in which no call of a task name has ended its wait
 
+HELD_CALLS = 10  # that may wait for a host whose section has only obey_retry_after
+
 
 class _Backlog:
     """The state of a task name whose calls wait, or have just done so. Times are monotonic."""
@@ -112,6 +114,8 @@ class HostGate(Gate):
     def _count_room(self, waiting: WaitingCalls, stalls: int) -> float:
         """Return how many more of a task name's calls may wait, which is negative if there are too many."""
         limit = waiting.limit
+        if limit.rate is None and not limit.max_running:
+            return HELD_CALLS - waiting.calls
         allowed = math.inf
         if limit.rate is not None:
             allowed = limit.rate * WAITING_TIME / self._count_sharers(limit.section.rate_scope)
