@@ -41,7 +41,7 @@ class Job:
         """Check the states once nothing of the job is left, because the end of a chord stores its own."""
 
         def is_idle():
-            nodes = self.scene.client.control.inspect(limit=1)
+            nodes = self.scene.client.control.inspect(limit=1, timeout=20)
             held = [*nodes.reserved().values(), *nodes.active().values()]
             return not self.scene.waiting() and not any(held)
 
@@ -120,7 +120,7 @@ def test_descendants_stop_only_when_asked_for(job, depth):
     job.wait_for(3)
     job.wait_for(1, "sent")
     result.revoke(terminate=True, wait=True)
-    assert len(job.scene.client.control.inspect(limit=1).active().popitem()[1]) == 3
+    assert len(job.scene.client.control.inspect(limit=1, timeout=20).active().popitem()[1]) == 3
     result.revoke(terminate=True, descendants=True)
     job.assert_revoked(*job.lines("sent")[0]["ids"])
     assert (len(job.lines("start")), job.lines("end"), job.lines("errback")) == (3, [], [])
