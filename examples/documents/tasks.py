@@ -1,0 +1,39 @@
+"""Fan a document out to a model within its quotas, gather the answers, show the progress, and cancel."""
+
+import os
+
+import requests
+
+from greenworker import App, GroupResult, chord
+
+app = App("documents")
+QUOTAS = {"rate_limit": "500/m, 60000/m of argument tokens", "rate_scope": "cluster"}
+
+
+@app.task(**QUOTAS, autoretry_for=[requests.RequestException], retry_backoff=[5, 30, 300], time_limit=300)
+def summarize(text, tokens):
+    body = {"model": os.environ["MODEL"], "input": f"Summarize this:\n{text}", "max_output_tokens": 200}
+    login = {"Authorization": f"Bearer {os.environ['MODEL_KEY']}"}
+    response = requests.post(os.environ["MODEL_URL"], json=body, headers=login, timeout=120)
+    response.raise_for_status()
+    return response.json()["output"][-1]["content"][0]["text"]
+
+
+@app.task(bind=True)
+def combine(self, summaries):
+    return self.replace(summary_of("\n".join(summaries)))
+
+
+def summary_of(text):
+    return summarize.s(text, tokens=len(text) // 4 + 210)  # the text, the instruction and the longest answer
+
+
+def start(sections):
+    job = chord(map(summary_of, sections), combine.s()).delay()
+    GroupResult(job.id, job.parent, app).save()  # so that any process finds the parts by the job's id
+    return job.id
+
+
+def progress(job_id):
+    parts = GroupResult.restore(job_id, app)
+    return parts.completed_count(), len(parts)
