@@ -6,6 +6,8 @@ import math
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 
+MAX_RETRY_AFTER = 3_600.0  # seconds; the longest wait that a service can ask for, so that one bad header costs an hour
+
 
 def parse_retry_after(value: object, now: float) -> float | None:
     """Return the seconds to wait from the epoch time ``now``, or None if ``value`` is missing, malformed or past."""
