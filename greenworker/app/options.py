@@ -8,7 +8,7 @@ in Celery.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Protocol, TypedDict
 
@@ -17,7 +17,7 @@ from greenworker.base.spelling import close_matches
 from greenworker.protocol.fields import MAX_SECONDS
 from greenworker.settings.model import Settings
 
-RETRY_TIMES = ("default_retry_delay", "retry_backoff", "retry_backoff_max")
+RETRY_TIMES = ("default_retry_delay", "retry_backoff_max")
 MAX_PRIORITY = 255  # AMQP has one byte for it
 
 
@@ -59,7 +59,7 @@ class UnboundOptions(TypedDict, total=False):
     autoretry_for: Iterable[type[BaseException]]
     dont_autoretry_for: Iterable[type[BaseException]]
     retry_kwargs: Mapping[str, Any]
-    retry_backoff: bool | float
+    retry_backoff: bool | float | str | Sequence[float | str]
     retry_backoff_max: float
     retry_jitter: bool
     Request: type[Any] | str | None

@@ -2,6 +2,8 @@
 
 Unlike Celery's, ``Task.retry`` does not publish; it only raises Retry. The worker then publishes the retry before it
 acks the current message, so the task cannot be lost in between.
+
+Rule: an automatic retry never comes sooner than the service has asked with Retry-After, up to MAX_RETRY_AFTER.
 """
 
 from __future__ import annotations
@@ -10,8 +12,9 @@ import inspect
 import logging
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, NoReturn, Protocol
 
 from greenworker.app.context import HasContext, TaskContext
@@ -21,13 +24,16 @@ from greenworker.errors import ConversionError, Ignore, MaxRetriesExceededError,
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.redaction import is_redacted
 from greenworker.protocol.redelivery import RETURNED
+from greenworker.settings.kinds import Duration, Durations
 
 logger = logging.getLogger(__name__)
 
 MAX_EXPONENT = 64  # 2 ** 64 seconds exceeds any maximum; a larger exponent could overflow a float
+UPWARD_JITTER = 0.1  # the share by which jitter may lengthen a delay that must not be shortened
 
 INHERITED_OPTIONS = ("time_limit", "soft_time_limit", "ignore_result")
 
+type Backoff = bool | float | tuple[float, ...]  # the first delay, which doubles, or the delay of each retry
 type ExceptionClasses = tuple[type[BaseException], ...]
 type Uniform = Callable[[float, float], float]  # random.uniform, or a test's replacement
 
@@ -38,7 +44,7 @@ class RetriedTask(Protocol):
     autoretry_for: ExceptionClasses
     dont_autoretry_for: ExceptionClasses
     retry_kwargs: Mapping[str, Any]
-    retry_backoff: bool | float
+    retry_backoff: Backoff
     retry_backoff_max: float
     retry_jitter: bool
 
@@ -47,8 +53,29 @@ class RetriedTask(Protocol):
         """The retry limit; None means unlimited."""
 
     @property
+    def default_retry_delay(self) -> float:
+        """The seconds until a retry without a countdown."""
+
+    @property
     def retry(self) -> Callable[..., Retry]:
         """Raises Retry, or the given exception if no retries are left."""
+
+
+def read_backoff(where: str, given: Any) -> Backoff:
+    """Parse the option ``retry_backoff``. Raise ValueError with a message that starts with ``where``."""
+    if given is None:
+        return False
+    if isinstance(given, int | float):
+        return given
+    with suppress(ValueError):  # reported below, with all the forms
+        if isinstance(given, str):
+            return Durations().parse(given)
+        if isinstance(given, list | tuple) and given:
+            return tuple(Duration().parse(str(delay)) for delay in given)
+    raise ValueError(
+        f'{where}, retry_backoff: expected a number of seconds, or a list of delays such as "5s, 5m, 30m, 2h" or '
+        f"[5, 300], got {given!r}"
+    )
 
 
 def backoff(retries: int, factor: float, maximum: float, jitter: bool, uniform: Uniform) -> float:
@@ -133,7 +160,10 @@ def autoretry(task: RetriedTask, context: TaskContext, exc: BaseException) -> No
     ``context`` must be the current context.
     """
     options = dict(task.retry_kwargs)
-    if task.retry_backoff:
+    if isinstance(task.retry_backoff, list | tuple):
+        position = min(context.retries, len(task.retry_backoff) - 1)
+        options["countdown"] = _at_least(task, task.retry_backoff[position])
+    elif task.retry_backoff:
         options["countdown"] = backoff(
             context.retries,
             max(1.0, float(task.retry_backoff)),
@@ -141,9 +171,31 @@ def autoretry(task: RetriedTask, context: TaskContext, exc: BaseException) -> No
             task.retry_jitter,
             random.uniform,
         )
+    _honor_retry_after(task, exc, options)
     if context.max_retries is not None:
         options["max_retries"] = context.max_retries
     raise task.retry(exc=exc, **options)
+
+
+def _at_least(task: RetriedTask, delay: float) -> float:
+    """Return ``delay``, with jitter only upwards."""
+    return delay * random.uniform(1.0, 1.0 + UPWARD_JITTER) if task.retry_jitter else delay
+
+
+def _honor_retry_after(task: RetriedTask, exc: BaseException, options: dict[str, Any]) -> None:
+    """Postpone the retry that ``options`` describe, if it would come sooner than the service has asked."""
+    from greenworker.broker.limits.verdict import longest_retry_after  # imported lazily: senders never need it
+
+    now = datetime.now(UTC)
+    asked = longest_retry_after(exc, now.timestamp())
+    if asked is None:
+        return
+    planned = options.get("countdown")
+    if (eta := to_datetime(options.pop("eta", None), now)) is not None:
+        planned = (eta - now).total_seconds()
+    if planned is None:
+        planned = task.default_retry_delay
+    options["countdown"] = max(planned, _at_least(task, asked.seconds))
 
 
 def deciding_exception(task: RetriedTask, run: HasContext, exc: BaseException) -> BaseException:

@@ -37,7 +37,7 @@ from greenworker.app.options import (
     restore_descriptors,
 )
 from greenworker.app.result import AsyncResult, EagerResult, stored_value
-from greenworker.app.retries import inherited_arguments, retry_message, without_overridden
+from greenworker.app.retries import Backoff, inherited_arguments, read_backoff, retry_message, without_overridden
 from greenworker.app.send import on_commit, outages, workflows
 from greenworker.app.send.overrides import SendCall, apply_overrides, is_original, is_overridden, original
 from greenworker.app.signature import Signature, chunks, mapped
@@ -139,15 +139,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):  # noqa: UP04
         self.debounce: str | float | None = options.get("debounce")
         self.debounce_max_wait: str | float | None = options.get("debounce_max_wait")
         self.throws = exception_classes(f"{where}, throws", options.get("throws", ()))
-        self.autoretry_for = exception_classes(f"{where}, autoretry_for", options.get("autoretry_for", ()))
-        self.dont_autoretry_for = exception_classes(
-            f"{where}, dont_autoretry_for", options.get("dont_autoretry_for", ())
-        )
-        self.retry_kwargs: Mapping[str, Any] = dict(options.get("retry_kwargs", {}))
-        check_retry_options(f"{where}, retry_kwargs", self.retry_kwargs)
-        self.retry_backoff: bool | float = options.get("retry_backoff", False)
-        self.retry_backoff_max: float = options.get("retry_backoff_max", 600)
-        self.retry_jitter: bool = options.get("retry_jitter", True)
+        self._define_retries(where, options)
         self.Request: type[Any] | str | None = options.get("Request")
         self.Strategy: Any = options.get("Strategy")
         check_priority(where, self.priority)
@@ -171,6 +163,19 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):  # noqa: UP04
         self._signature = signature_of(self.run) if self.typing else None
         self._positional_counts = _positional_counts(self._signature) if self._signature is not None else range(0)
         read_limits(where, own_options(self), self.run)  # validate now, so that mistakes are reported at the definition
+
+    def _define_retries(self, where: str, options: TaskOptions) -> None:
+        self.autoretry_for = exception_classes(f"{where}, autoretry_for", options.get("autoretry_for", ()))
+        self.dont_autoretry_for = exception_classes(
+            f"{where}, dont_autoretry_for", options.get("dont_autoretry_for", ())
+        )
+        self.retry_kwargs: Mapping[str, Any] = dict(options.get("retry_kwargs", {}))
+        check_retry_options(f"{where}, retry_kwargs", self.retry_kwargs)
+        self.retry_backoff: Backoff = read_backoff(where, options.get("retry_backoff", False))
+        if isinstance(self.retry_backoff, tuple):
+            self.given.setdefault("max_retries", len(self.retry_backoff))
+        self.retry_backoff_max: float = options.get("retry_backoff_max", 600)
+        self.retry_jitter: bool = options.get("retry_jitter", True)
 
     def __repr__(self) -> str:
         return f"<Task {self.name or type(self).__qualname__}>"

@@ -123,12 +123,27 @@ def _apply_section(app: App, task: Task) -> None:
     for key in EXCEPTION_LISTS:
         if key in policy:
             policy[key] = exception_classes_named(where(key), policy[key])
+    if isinstance(delays := policy.get("retry_backoff"), tuple):
+        if getattr(task, "celery", None) is not None:
+            problem = "expected one duration, got a list. Celery makes this task's retries, and can only double a delay"
+            advice = inheritance_advice("task", matching, "retry_backoff")
+            raise SettingsError([f"{where('retry_backoff')}: {problem}; write the first delay alone{advice}"])
+        if not _has_own_max_retries(matching):
+            policy["max_retries"] = len(delays)
     if policy:
         try:
             task.use_retry_policy(policy)
         except ValueError as exc:
             key = next(iter(policy))
             raise SettingsError([f"{where(key)}: {exc}{inheritance_advice('task', matching, key)}"]) from None
+
+
+def _has_own_max_retries(matching: MatchingSections[TaskPatternSettings]) -> bool:
+    """Return whether ``max_retries`` is in the section of ``retry_backoff``, or in a more specific one."""
+    limit, delays = matching.source("max_retries"), matching.source("retry_backoff")
+    if limit is None or delays is None:
+        return False
+    return matching.patterns.index(limit) <= matching.patterns.index(delays)
 
 
 def _unknown_fair_keys(app: App) -> list[str]:

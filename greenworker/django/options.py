@@ -20,7 +20,7 @@ class DjangoTaskOptions(TypedDict, total=False):
     dont_autoretry_for: Sequence[type[BaseException]]
     max_retries: int | None
     default_retry_delay: float
-    retry_backoff: bool | float
+    retry_backoff: bool | float | str | Sequence[float | str]
     retry_backoff_max: float
     retry_jitter: bool
     time_limit: float | None

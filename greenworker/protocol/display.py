@@ -73,6 +73,19 @@ def safe_str(value: object) -> str:
         return f"<{type(value).__name__}, its str raised {type(exc).__name__}>"
 
 
+def error_message(error: BaseException | None) -> str:
+    """Return an error's message. That of a group says nothing, so its first error stands for it."""
+    if not isinstance(error, BaseExceptionGroup):
+        return safe_str(error)
+    first: BaseException = error
+    while isinstance(first, BaseExceptionGroup):
+        first = first.exceptions[0]
+    text = f"{type(first).__name__}: {safe_str(first)}"
+    if others := len(error.exceptions) - 1:
+        text += f" (and {others} more)"
+    return text
+
+
 def bounded_text(text: str, max_chars: int) -> str:
     """Return ``text``, truncated with ``...`` to ``max_chars`` characters."""
     return text if len(text) <= max_chars else text[: max(0, max_chars - 3)] + "..."

@@ -178,6 +178,28 @@ class DurationOrNo(_OneLine):
 
 
 @record
+class Durations(_OneLine):
+    """One duration, or a tuple of them if the text has a comma."""
+
+    metavar: str = "DURATION,..."
+    expected: str = "a duration such as 5s, or a list such as 5s, 5m, 30m, 2h"
+
+    def parse(self, text: str) -> float | tuple[float, ...]:
+        try:
+            if "," not in text:
+                return Duration().parse(text)
+            return tuple(Duration().parse(part) for part in text.strip().removesuffix(",").split(","))
+        except ValueError:
+            raise ValueError(self.expected) from None
+
+    def format(self, value: float | tuple[float, ...]) -> str:
+        if not isinstance(value, tuple):
+            return units.format_duration(value)
+        text = ", ".join(map(units.format_duration, value))
+        return text if len(value) > 1 else f"{text},"
+
+
+@record
 class Size(_OneLine):
     """Bytes, written ``64MiB``, ``512KiB``."""
 

@@ -21,6 +21,7 @@ from greenworker.settings.kinds import (
     Choice,
     Duration,
     DurationOrNo,
+    Durations,
     Integer,
     Names,
     Text,
@@ -220,17 +221,20 @@ class TaskPatternSettings(PatternSettings):
         Integer(0, 1_000_000), "Maximum number of retries, unless retry() is given one.", default_note=_OWN
     )
     default_retry_delay: float | None = optional(Duration(), "Delay before a retry without backoff.", default_note=_OWN)
-    retry_backoff: float | None = optional(
-        Duration(),
-        "Delay before the first automatic retry. It doubles with each further retry. 0 turns backoff off.",
+    retry_backoff: float | tuple[float, ...] | None = optional(
+        Durations(),
+        "Delay before the first automatic retry. It doubles with each further retry. 0 turns backoff off. A list such "
+        "as 5s, 5m, 30m, 2h has the delay of each retry, and its length is the default of max_retries. Celery's tasks "
+        "take no list.",
         default_note=_OWN,
     )
     retry_backoff_max: float | None = optional(
-        Duration(minimum=units.SECOND), "The longest delay that retry_backoff can reach.", default_note=_OWN
+        Duration(minimum=units.SECOND), "The longest delay that doubling retry_backoff can reach.", default_note=_OWN
     )
     retry_jitter: bool | None = optional(
         Boolean(),
-        "Wait only a random part of the backoff delay, so that tasks do not all retry together.",
+        "Wait only a random part of the backoff delay, so that tasks do not all retry together. A delay from a list or "
+        "from Retry-After grows by up to a tenth instead.",
         default_note=_OWN,
     )
     keep_failed: float | None = optional(
@@ -321,13 +325,14 @@ class LimitSettings(PatternSettings):
     )
     max_pause: float | None = optional(
         Duration(minimum=units.SECOND, maximum=units.DAY),
-        "The longest time that the circuit breaker waits before it lets a task try again.",
+        "The longest time that the circuit breaker waits before it lets a task try again, unless the service asks for "
+        "more with Retry-After.",
         default_note="45s",
     )
     give_up_after: float | None = optional(
         Duration(minimum=units.SECOND),
         "Stop probing a key whose circuit breaker has seen no success for this time. Its tasks wait until the command "
-        "close_breaker.",
+        "close_breaker. It needs pause_after.",
         default_note="never",
     )
     debounce: str | None = optional(

@@ -20,6 +20,9 @@ class Options(SimpleTestCase):
     def test_retries(self):
         assert finished(jobs.flaky.enqueue()).attempts == 3
 
+    def test_a_list_of_delays(self):
+        assert finished(jobs.listed.enqueue()).attempts == 5
+
     def test_the_ini_file_overrides(self):
         result = finished(jobs.overridden.enqueue())
         assert result.attempts == 2

@@ -27,6 +27,12 @@ def overridden():
 
 
 @task
+@task_options(autoretry_for=[OSError], retry_backoff="0s, 10ms, 0s, 0s")
+def listed():
+    raise OSError("down")
+
+
+@task
 @task_options(time_limit=0.2)
 def slow():
     time.sleep(60)
