@@ -18,7 +18,7 @@ Where receivers run:
 * ``worker_shutting_down``: in a dedicated thread. They may block, but the shutdown does not wait for them.
 * ``heartbeat_sent``: in the timer's greenlet or thread. Blocking delays all other timer calls.
 * ``node_join`` and ``node_leave``: in the remote-control thread. Blocking delays remote control.
-* ``node_lost``: in a dedicated thread. They may block.
+* ``node_lost`` and ``breaker_gave_up``: in a dedicated thread. They may block.
 
 To avoid building arguments for nothing, code that sends a signal first checks for receivers (``if
 task_prerun.receivers:``), or uses ``watch`` to learn when there are any.
@@ -39,6 +39,7 @@ __all__ = [
     "Signal",
     "after_task_publish",
     "before_task_publish",
+    "breaker_gave_up",
     "heartbeat_sent",
     "node_join",
     "node_leave",
@@ -250,3 +251,7 @@ worker_process_shutdown = Signal("worker_process_shutdown", "pid", "exitcode")
 node_join = Signal("node_join", "pid")
 node_leave = Signal("node_leave", "pid")
 node_lost = Signal("node_lost", "pid")
+
+# Not in Celery. Sender: the name of the task whose failure has made a circuit breaker give up. ``key`` is the value of
+# its key, or None; ``error`` is a text, and ``failing_since`` an aware UTC datetime. Only one worker sends it.
+breaker_gave_up = Signal("breaker_gave_up", "key", "error", "failing_since")

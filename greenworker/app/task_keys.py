@@ -9,7 +9,8 @@ from uuid import UUID
 from kombu.utils.json import dumps, loads
 
 from greenworker.app.limits import LimitedTask, limits_of
-from greenworker.broker.limits.notation import LimitKey
+from greenworker.broker.limits.hosts import host_of
+from greenworker.broker.limits.notation import HOST_SUFFIX, LimitKey
 from greenworker.protocol.display import shorten
 from greenworker.protocol.message import TaskMessage
 
@@ -35,8 +36,12 @@ def named_keys(task: LimitedTask) -> list[LimitKey]:
 
 
 def value_text(key: LimitKey, message: TaskMessage) -> str:
-    """Return a call's value of a key: a string or a UUID as it is, and anything else as JSON."""
-    value = key.value(message.args, message.kwargs, message.headers)
+    """Return a call's value of a key, as text."""
+    return text_of_value(key.value(message.args, message.kwargs, message.headers))
+
+
+def text_of_value(value: Any) -> str:
+    """Return a string or a UUID as it is, and any other value of a key as JSON."""
     try:
         text = str(value) if isinstance(value, str | UUID) else dumps(value, sort_keys=True)  # type: ignore[no-untyped-call]
     except (TypeError, ValueError):  # a pickled object, by which nothing is parked
@@ -48,6 +53,14 @@ def value_text(key: LimitKey, message: TaskMessage) -> str:
 def label_of(key: LimitKey, message: TaskMessage) -> str:
     """Return ``NAME=VALUE`` for a call."""
     return f"{key.name}={value_text(key, message)}"
+
+
+def normal_label(label: str) -> str:
+    """Return ``NAME=VALUE`` as ``label_of`` gives it. An operator may write a host in capitals, or as a URL."""
+    name, _, text = label.partition("=")
+    if name.endswith(HOST_SUFFIX):
+        return f"{name}={host_of(text) or text}"
+    return label
 
 
 def values_of(text: str) -> list[Any]:

@@ -29,8 +29,9 @@ from kombu.entity import Exchange, Queue
 
 import greenworker
 from greenworker.app.masking import MaskedCall
+from greenworker.app.remote.breakers import count_held, open_breakers
 from greenworker.app.remote.commands import COUNT, ID, NAME, OPTION, YES_NO, Argument, NodeCommands
-from greenworker.app.services import driver_for, publisher_options
+from greenworker.app.services import driver_for, limit_store, publisher_options
 from greenworker.base.resources import resident_bytes
 from greenworker.base.threads import Pacer
 from greenworker.base.units import MIB
@@ -516,6 +517,24 @@ def services(node: Node) -> Any:
     ``waiting``, and the ``wait_seconds`` of a recent one. Celery nodes do not support this command.
     """
     return node.scheduler.statistics.services()
+
+
+@commands.inspect
+def breakers(node: Node) -> Any:
+    """List the circuit breakers that are open, are recovering or have given up, with their waiting tasks.
+
+    Each has its ``name`` and ``key``, its ``state``, the tasks ``waiting`` and the last ``error``. Breakers are shared,
+    so all nodes give the same reply. Celery nodes do not support this command.
+    """
+    store = limit_store(node.settings)
+    if store is None:
+        return []
+    with closing(store):
+        found = count_held(node.settings, store, open_breakers(store))
+    return [
+        {"name": each.name, "key": each.key, "state": each.state, "waiting": each.waiting, "error": each.error}
+        for each in found
+    ]
 
 
 @commands.command("inspect", internal=True)

@@ -38,7 +38,7 @@ IMPORTS = {
     "greenworker.protocol.signing": "sign_before_publish",
     "greenworker.signals": """after_task_publish before_task_publish heartbeat_sent node_join node_leave node_lost
         task_failure task_postrun task_prerun task_received task_rejected task_retry task_revoked task_success
-        task_unknown worker_init worker_ready worker_shutdown worker_shutting_down""",
+        task_unknown worker_init worker_ready worker_shutdown worker_shutting_down breaker_gave_up""",
 }
 
 # Attributes of ``self.request`` and of ``greenworker.app.current_context()``.
@@ -82,6 +82,7 @@ SIGNALS = {
     "node_join": "pid",
     "node_leave": "pid",
     "node_lost": "pid",
+    "breaker_gave_up": "key error failing_since",
 }
 
 LATER = datetime.now(UTC) + timedelta(days=1)

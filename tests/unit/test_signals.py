@@ -169,7 +169,7 @@ def test_signal_names_and_arguments_match_celery() -> None:
     added = {"task_postrun": {"state"}, "after_task_publish": {"headers"}}
     added["worker_shutting_down"] = {"sig", "how", "exitcode"}
     added["worker_process_shutdown"] = {"pid", "exitcode"}
-    own = {"Signal", "node_join", "node_leave", "node_lost"}
+    own = {"Signal", "node_join", "node_leave", "node_lost", "breaker_gave_up"}
     for name in signals.__all__:
         if name not in own:
             theirs = getattr(celery.signals, name)

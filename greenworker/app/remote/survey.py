@@ -190,7 +190,7 @@ def survey(
         [replace(each, demand=demand[each.name], demand_on_broker=on_broker[each.name]) for each in queue_reports],
         counts.delayed + held.total(),
         [side for side in (*sides, *pauses) if counts.queues[side.name].depth],
-        reports(breakers, sides, counts),
+        reports(breakers, sides, counts.queues),
         limited,
         [
             PausedTasks(
@@ -219,6 +219,8 @@ def _demand_on_broker(
     per_worker = {name for node in nodes.values() for name in node.worker_limits}
     waiting = Counter({name: (each.depth or 0) + each.due + resumed[name] for name, each in counts.queues.items()})
     for side in sides:
+        if side.key in breakers and breakers[side.key].has_given_up:
+            continue  # no worker would run them
         depth = counts.queues[side.name].depth or 0
         if side.origin not in consumed:
             waiting[side.origin] = waiting[side.origin] or min(depth, 1)

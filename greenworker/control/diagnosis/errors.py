@@ -41,7 +41,11 @@ def check_breakers(found: Deployment) -> Iterator[Finding]:
     if more := found.breakers[MAX_BREAKERS:]:
         waiting = sum(each.waiting for each in more)
         text = f"{len(more):,} more are open or recovering; {waiting:,} task(s) wait for them"
-        yield Finding(WARNING, "breakers", text, "repair the services", "breaker")
+        if given_up := sum(each.gave_up_at is not None for each in more):
+            text += f". {given_up:,} of these breakers have given up"
+        yield Finding(
+            WARNING, "breakers", text, "repair the services; greenworker inspect breakers lists them", "breaker"
+        )
 
 
 def _describe_breaker(breaker: OpenBreaker) -> Finding:
@@ -52,10 +56,17 @@ def _describe_breaker(breaker: OpenBreaker) -> Finding:
         arguments.append(f"key={breaker.key}")
     is_open = breaker.limit == 1
     state = "is open" if is_open else f"is recovering, with {breaker.limit} tasks at a time"
+    close = f"greenworker control close_breaker {shlex.join(arguments)}"
+    fix = f"repair the service; to resume now: {close}"
+    if breaker.gave_up_at is not None:
+        state = "has given up, and sends no more probes"
+        fix = f"once the service is back, run the tasks with: {close}"
+        if breaker.key and breaker.key_name:
+            selection = ["--task", breaker.name, "--key", f"{breaker.key_name}={breaker.key}"]
+            fix += f"; to drop them instead: greenworker purge {shlex.join(selection)}"
     text = f"The circuit breaker of {title} {state}; {breaker.waiting:,} task(s) wait"
     if breaker.error:
         text += f". Last error: {without_passwords(breaker.error)}"
-    fix = f"repair the service; to resume now: greenworker control close_breaker {shlex.join(arguments)}"
     level = PROBLEM if is_open and breaker.waiting else WARNING
     return Finding(level, "breakers", text, fix, "breaker", title, ("close_breaker", breaker.name, breaker.key))
 

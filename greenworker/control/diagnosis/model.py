@@ -56,13 +56,15 @@ class Queue:
 
 @record
 class OpenBreaker:
-    """A circuit breaker that lets only ``limit`` tasks run at once."""
+    """A circuit breaker that lets only ``limit`` tasks run at once, or none since the Unix time ``gave_up_at``."""
 
     name: str = ""
     key: str = ""
     error: str = ""
     limit: int = 1
     waiting: int = 0
+    key_name: str = ""
+    gave_up_at: float | None = None
 
 
 @record

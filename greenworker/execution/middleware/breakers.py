@@ -1,4 +1,4 @@
-"""Feeds the outcomes of runs into the circuit breakers in the limit store, and logs what these do."""
+"""Feeds the outcomes of runs into the circuit breakers in the limit store, and tells what these do."""
 
 from __future__ import annotations
 
@@ -7,11 +7,14 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any
 
 from greenworker.app.limits import limits_of
 from greenworker.app.masking import MaskedCall
 from greenworker.app.remote.breakers import count_held, open_breakers
 from greenworker.app.services import limit_store
+from greenworker.app.task_keys import text_of_value
 from greenworker.base import patterns
 from greenworker.base.clock import Timer
 from greenworker.base.records import record
@@ -23,26 +26,28 @@ from greenworker.broker.limits.verdict import MAX_TEXT, Verdict, describe, judge
 from greenworker.errors import GreenworkerError
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
 from greenworker.execution.request import Request
-from greenworker.protocol.display import bounded_repr
 from greenworker.settings.model import Settings
+from greenworker.signals import breaker_gave_up
 
 logger = logging.getLogger(__name__)
 
 MAX_SWAPS = 10  # attempts to store a change while other workers store theirs
 FIRST_SUMMARY, SUMMARY_INTERVAL = 3.0, 60.0  # seconds
+MIN_LOGGED_EXTENSION = 5.0  # seconds; each response of a burst with the same Retry-After extends a pause a little
 
 
 @record
 class RunReport:
     """How a run ended that began when the breaker ``name`` was in the state ``seen``. A success has no ``error``.
 
-    With ``is_start``, the run has only just begun.
+    With ``is_start``, the run has only just begun. A failure has the name of its ``task``, and its key's value.
     """
 
     name: str
     limit: KeyedLimit
     seen: Breaker
-    key: str = ""
+    task: str = ""
+    key: Any = None
     error: str = ""
     retry_after: float | None = None
     runtime: float = 0.0
@@ -61,10 +66,9 @@ def report_of(name: str, limit: KeyedLimit, seen: Breaker, request: Request, out
         return RunReport(name, limit, seen)
     message = request.message
     value = limit.key.value(message.args, message.kwargs, message.headers)
-    key = "" if limit.key.kind == "task" else value if isinstance(value, str) else bounded_repr(value)
     runtime = time.monotonic() - request.started_at if request.started_at else 0.0
     error = MaskedCall(request.task.app, message).error(verdict.error)
-    return RunReport(name, limit, seen, key[:MAX_TEXT], error, verdict.retry_after, runtime)
+    return RunReport(name, limit, seen, message.task, value, error, verdict.retry_after, runtime)
 
 
 def with_verdict(request: Request, outcome: Outcome) -> Outcome:
@@ -85,6 +89,22 @@ def _verdict_of(rule: BreakerRule, outcome: Failed | Retried | TimedOut) -> Verd
     if any(each.__name__ == "TimeLimitExceeded" for each in rule.exceptions):  # Celery has a class of its own
         return Verdict(describe(outcome.error))
     return judge(rule, outcome.error, now)
+
+
+def _announce_giving_up(breaker: Breaker, report: RunReport) -> None:
+    logger.warning(
+        "The circuit breaker of %s has given up after %s without a success. Its tasks wait until the command "
+        "close_breaker. Last error: %s",
+        breaker.title,
+        format_duration(round(breaker.opened_at - breaker.failing_since)),
+        breaker.error,
+    )
+    failing_since = datetime.fromtimestamp(breaker.failing_since, UTC)
+    arguments = {"key": report.key, "error": breaker.error, "failing_since": failing_since}
+    # A receiver may block, and all limits of the worker wait for this thread.
+    threading.Thread(
+        target=breaker_gave_up.send, args=(report.task,), kwargs=arguments, name="breakers", daemon=True
+    ).start()
 
 
 class Breakers:
@@ -117,7 +137,7 @@ class Breakers:
                     report.name, stored[report.name], new.text, new.ttl(rule), is_open=bool(new.opened_at)
                 )
                 if now_stored == new.text:
-                    self._log(old, new)
+                    self._announce(old, new, report)
                     break
 
     @staticmethod
@@ -128,7 +148,11 @@ class Breakers:
         if not report.error:
             return old.after_success(report.seen, report.limit.count, now)
         new = old.after_failure(rule, report.seen, now, report.retry_after, report.runtime)
-        return old if new is old else replace(new, budget=report.limit.budget, key=report.key, error=report.error)
+        if new is old:
+            return old
+        key_name = report.limit.key.name
+        key = text_of_value(report.key)[:MAX_TEXT] if key_name else ""
+        return replace(new, budget=report.limit.budget, key_name=key_name, key=key, error=report.error)
 
     def close(self, pattern: str, key: str | None) -> list[str]:
         """Close the breakers whose budget matches ``pattern``, for one key or all. Return their titles."""
@@ -147,10 +171,14 @@ class Breakers:
             wake()
         return closed
 
-    def _log(self, old: Breaker, new: Breaker) -> None:
+    def _announce(self, old: Breaker, new: Breaker, report: RunReport) -> None:
+        """Tell of a change that this worker has stored. So each is told once, however many workers there are."""
+        is_barely_extended = new.opened_at < old.until and new.until < old.until + MIN_LOGGED_EXTENSION
         if old.opened_at and not new.opened_at:
             logger.warning("The circuit breaker of %s is closed again", old.title)
-        elif new.opened_at != old.opened_at:
+        elif new.has_given_up and not old.has_given_up:
+            _announce_giving_up(new, report)
+        elif new.opened_at != old.opened_at and not is_barely_extended:
             pause = format_duration(round(new.until - new.opened_at, 1))
             logger.warning("The circuit breaker of %s is open for %s, after %s", new.title, pause, new.error)
             if not self._is_summary_due:
@@ -161,11 +189,12 @@ class Breakers:
         self._timer.call_later(delay, threading.Thread(target=self._summarize, name="breakers", daemon=True).start)
 
     def _summarize(self) -> None:
-        """Log how many tasks wait, for as long as some do."""
+        """Log how many tasks wait, for as long as some do. Those of a breaker that has given up may wait for ever."""
         store, waiting = limit_store(self._settings), 0
         assert store is not None
         try:
-            found = count_held(self._settings, store, open_breakers(store))
+            probing = {name: each for name, each in open_breakers(store).items() if not each.has_given_up}
+            found = count_held(self._settings, store, probing)
             if waiting := sum(each.waiting for each in found):
                 logger.warning("%d task(s) wait for %d circuit breaker(s): see greenworker doctor", waiting, len(found))
         except GreenworkerError as exc:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from urllib.error import HTTPError
 
 import pytest
 
+from greenworker.base.units import DAY, HOUR
 from greenworker.broker.limits.breaker import CLOSED, Breaker, BreakerRule
 from greenworker.broker.limits.verdict import Verdict, judge
 
 RULE = BreakerRule(4, 60.0)
+PATIENT = BreakerRule(4, 60.0, give_up_after=5 * DAY)
 MANY = 1_000
 
 
@@ -51,8 +54,76 @@ def test_runs_started_before_opening_are_ignored() -> None:
     assert state.after_success(CLOSED, MANY, 5) == state.after_failure(RULE, CLOSED, 5, None) == state
 
 
-def test_retry_after_opens_breaker_immediately_with_capped_pause() -> None:
-    assert [CLOSED.after_failure(RULE, CLOSED, 100, seconds).until for seconds in (7, 900)] == [107, 145]
+def test_retry_after_opens_breaker_immediately_whatever_max_pause_is() -> None:
+    assert [CLOSED.after_failure(RULE, CLOSED, 100, seconds).until for seconds in (7, 900)] == [107, 1_000]
+
+
+def test_state_outlasts_the_longest_retry_after() -> None:
+    assert CLOSED.after_failure(RULE, CLOSED, 100, HOUR).ttl(RULE) >= 2 * HOUR
+
+
+def test_late_response_can_only_lengthen_the_pause() -> None:
+    opened = CLOSED.after_failure(RULE, CLOSED, 100, 20)
+    assert opened.after_failure(RULE, CLOSED, 105, 3) == opened
+    assert opened.after_failure(RULE, CLOSED, 105, 60).until == 165
+
+
+def test_success_of_a_probe_does_not_end_the_pause_of_a_late_response() -> None:
+    opened = CLOSED.after_failure(RULE, CLOSED, 100, 1)
+    lengthened = opened.after_start(opened, 101).after_failure(RULE, CLOSED, 102, 60)
+    assert lengthened.after_success(opened, 1, 103).allowed(RULE, 161) == 0
+
+
+def test_longest_retry_after_of_a_large_group_counts_up_to_an_hour() -> None:
+    def asking(*waits):
+        return ExceptionGroup("calls", [HTTPError("", 429, "", {"Retry-After": wait}, None) for wait in waits])
+
+    assert judge(RULE, asking(*["1"] * 50, "30", "2"), 0.0).retry_after == 30
+    assert judge(RULE, asking("86400"), 0.0).retry_after == HOUR
+
+
+def fail_for_days(state, *days):
+    for day in days:
+        state = Breaker.of(state.after_failure(PATIENT, state, day * DAY, None).text)
+    return state
+
+
+def test_breaker_gives_up_at_the_first_failure_after_that_long():
+    state = fail_for_days(CLOSED, 1, 1, 1, 1, 5.9)
+    assert state.allowed(PATIENT, 20 * DAY) == 1, "time alone proves nothing"
+    assert state.ttl(PATIENT) > 30 * DAY
+    state = fail_for_days(state, 6)
+    assert (state.has_given_up, state.failing_since) == (True, DAY)
+    assert state.allowed(PATIENT, 1_000 * DAY) == 0
+    assert state.ttl(PATIENT) > 1_000 * DAY
+
+
+def test_key_with_few_tasks_gives_up_after_as_many_failures_as_would_open_it():
+    state = fail_for_days(CLOSED, 1, 7, 8)
+    assert not state.opened_at
+    assert state.ttl(PATIENT) > 5 * DAY
+    assert fail_for_days(state, 9).has_given_up
+
+
+@pytest.mark.parametrize("days", [(1, 2, 3), (1, 1, 1, 1)], ids=["closed", "open"])
+def test_a_success_restarts_the_time(days):
+    state = fail_for_days(CLOSED, *days)
+    state = fail_for_days(state.after_success(state, MANY, 4 * DAY), 5, 6, 7, 8, 9.9)
+    assert not state.has_given_up
+    assert fail_for_days(state, 10).has_given_up
+
+
+def test_no_run_under_way_revives_a_breaker_that_has_given_up():
+    probing = fail_for_days(CLOSED, 1, 1, 1, 1)
+    state = fail_for_days(probing, 6)
+    assert state.after_success(probing, 1, 7 * DAY) == state
+    assert state.after_failure(PATIENT, probing, 7 * DAY, 5) == state
+    assert state.after_start(probing, 7 * DAY) == state
+
+
+def test_without_give_up_after_it_probes_for_ever():
+    state = fail(CLOSED, 1, 2, 3, 4, 400 * DAY)
+    assert state.allowed(RULE, 401 * DAY) == 1
 
 
 @pytest.mark.parametrize(

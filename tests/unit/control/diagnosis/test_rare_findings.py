@@ -32,6 +32,10 @@ def texts(findings):
     [
         ({"breakers": [BREAKER]}, "problem: The circuit breaker of pay for acme is open; 3 task(s) wait"),
         ({"breakers": [BREAKER] * 12}, "warning: 2 more are open or recovering; 6 task(s) wait for them"),
+        (
+            {"breakers": [{**BREAKER, "gave_up_at": 1.0}] * 12},
+            "warning: 2 more are open or recovering; 6 task(s) wait for them. 2 of these breakers have given up",
+        ),
         ({"paused_tasks": [{"pattern": "pay", "waiting": 2}]}, "warning: Task pay is paused; 2 message(s) wait"),
         ({"max_running": {"pay": 2}}, "warning: Task pay has max_running = 2, set by remote control"),
         (
