@@ -238,7 +238,8 @@ def unique_of(task: LimitedTask) -> Unique | None:
 def _breaker_rule(task: LimitedTask, name: str, section: LimitSettings, words: list[str]) -> BreakerRule:
     where = setting_name(task.app.settings, name, "pause_on", task.name)
     exceptions = exception_classes_named(where, section.pause_on or ())
-    return BreakerRule(int(words[0]), parse_duration(words[-1]), exceptions, section.max_pause or MAX_PAUSE)
+    max_pause = section.max_pause or MAX_PAUSE
+    return BreakerRule(int(words[0]), parse_duration(words[-1]), exceptions, max_pause, section.give_up_after)
 
 
 def _keyed_limits(

@@ -16,7 +16,16 @@ from greenworker.settings.named import split_host
 
 MAX_LINES = 30
 # These are named with the limit that they qualify, or belong to one section only.
-QUALIFIERS = ("shared", "burst", "rate_scope", "running_scope", "pause_on", "max_pause", "debounce_max_wait")
+QUALIFIERS = (
+    "shared",
+    "burst",
+    "rate_scope",
+    "running_scope",
+    "pause_on",
+    "max_pause",
+    "give_up_after",
+    "debounce_max_wait",
+)
 
 
 def inherited_values(app: App, *, limit: int | None = None) -> list[str]:

@@ -192,6 +192,7 @@ def _limits(section: str, limits: LimitSettings) -> Iterator[Violation]:
         "shared": ("rate_limit", "max_running", "pause_after"),
         "pause_on": ("pause_after",),
         "max_pause": ("pause_after",),
+        "give_up_after": ("pause_after",),
     }
     for key, others in needs.items():
         if getattr(limits, key) and not any(getattr(limits, other) for other in others):
