@@ -92,3 +92,10 @@ def empty_span_hint(since: datetime | None, until: datetime | None = None) -> st
     if until is not None and since > until:
         return f"{given} is after --until {format_time(until.timestamp())}. Swap them."
     return ""
+
+
+def key_label(text: str) -> str:
+    """Check the value of ``--key``."""
+    if "=" not in text:
+        raise argparse.ArgumentTypeError(f"expected NAME=VALUE, such as customer=acme, got {text!r}")
+    return text

@@ -32,7 +32,7 @@ class FailureDetails:
     ``arguments`` is text that honours ``argsrepr``. ``expires`` is the task's own expiry, as Unix time. ``in_chord``
     means that a chord has counted the failure. ``parameters`` name the positional arguments, so that a reader can mask
     them without the project. Up to 0.11.0, they were not stored, and no text was masked. ``is_hidden`` means that the
-    body was left out because the sender had hidden arguments.
+    body was left out because the sender had hidden arguments. ``keys`` are those of its limits, as ``NAME=VALUE``.
     """
 
     id: str
@@ -44,6 +44,7 @@ class FailureDetails:
     in_chord: bool = False
     parameters: Sequence[str] | None = None
     is_hidden: bool = False
+    keys: Sequence[str] = ()
 
 
 def pack_failure(letter: Envelope, details: FailureDetails) -> bytes:
@@ -71,6 +72,7 @@ def unpack_failure(stored: bytes | str, queue: str) -> tuple[Envelope, DeadLette
             bool(given["in_chord"]),
             [str(name) for name in given["parameters"]] if given.get("parameters") is not None else None,
             bool(given.get("is_hidden")),
+            [str(label) for label in given.get("keys", ())],
         )
         letter = Envelope(body, content_type, encoding, headers, dict(properties))
     except Exception as exc:  # kombu's decoders for typed values may raise anything

@@ -19,18 +19,20 @@ from typing import NamedTuple
 from greenworker.app.app import App
 from greenworker.app.masking import MaskedCall
 from greenworker.app.services import failed_store
+from greenworker.app.task_keys import label_of, named_keys
 from greenworker.app.task_sections import is_keep_failed_set, keep_failed_for
 from greenworker.base.clock import Clock
 from greenworker.base.threads import QueueThread
 from greenworker.base.units import format_duration
 from greenworker.broker.failed_tasks import MAX_BYTES, FailedStore, StoredFailure
+from greenworker.broker.limits.notation import LimitKey
 from greenworker.errors import BrokerError, GreenworkerError, RefusedError
 from greenworker.execution.chords import is_part
 from greenworker.execution.links import later_tasks
 from greenworker.execution.outcome import Failed, Outcome, Rejected, TimedOut
 from greenworker.execution.request import Request
 from greenworker.protocol.dead_letters import cut_body, dead_letter, without_body
-from greenworker.protocol.display import MAX_REPR_CHARS, safe_str, shorten
+from greenworker.protocol.display import MAX_REPR_CHARS, error_message, shorten
 from greenworker.protocol.failed_tasks import FailureDetails, pack_failure
 from greenworker.protocol.message import as_sent
 from greenworker.protocol.stamps import stamps_of
@@ -85,6 +87,7 @@ class FailureKeeper:
         self._lock = threading.Lock()  # guards the next
         self._pending_bytes = 0
         self._next_warning = 0.0  # monotonic
+        self._keys: dict[str, list[LimitKey]] = {}  # by task name
 
     def keep(self, request: Request, outcome: Outcome) -> None:
         """Keep a task whose message is acked with ``outcome``, if that is a failure that it does not expect."""
@@ -118,7 +121,7 @@ class FailureKeeper:
         letter = dead_letter(
             as_sent(request.delivery.envelope),
             queue=request.delivery.queue,
-            reason=call.error(safe_str(error)),
+            reason=call.error(error_message(error)),
             kind=type(error).__name__,
             at=self._clock.utcnow(),
             hostname=self._hostname,
@@ -138,8 +141,15 @@ class FailureKeeper:
             in_chord=any(map(is_part, (message, *later_tasks(message.chain or ())))),
             parameters=call.parameters,
             is_hidden=is_hidden,
+            keys=() if is_hidden else self._labels(request),
         )
         return pack_failure(letter if len(letter.body) <= MAX_BODY_BYTES else without_body(letter), details)
+
+    def _labels(self, request: Request) -> list[str]:
+        task = request.task
+        if task.name not in self._keys:
+            self._keys[task.name] = named_keys(task)
+        return [label_of(key, request.message) for key in self._keys[task.name]]
 
     def _write(self, batch: Sequence[_Pending]) -> list[_Pending]:
         """Store a batch, and return the tasks to try again."""

@@ -14,11 +14,12 @@ from greenworker.app.masking import mask_arguments, parameters_of
 from greenworker.app.remote.failed_tasks import FailedTask, RetryPlan, drop_failed, find_failed
 from greenworker.app.remote.survey import queues_to_search
 from greenworker.app.services import failed_store, revoke_store
+from greenworker.app.task_keys import normal_label
 from greenworker.cli.commands import dead
 from greenworker.cli.output import confirm, confirm_delete, one_line, print_stderr
 from greenworker.cli.project import client_app, use_project_zone
 from greenworker.cli.terminal import Console
-from greenworker.cli.values import empty_span_hint, past_time
+from greenworker.cli.values import empty_span_hint, key_label, past_time
 from greenworker.errors import EXIT_OK
 from greenworker.execution.revocations import STORE_TIMEOUT, Revocations
 from greenworker.protocol.redaction import mask_error
@@ -26,7 +27,7 @@ from greenworker.settings.secrets import mask
 
 COMMAND = "failed"
 SUMMARY = "List, show, retry or delete failed tasks."
-FILTERS = ("task", "reason", "error", "since", "match")
+FILTERS = ("task", "reason", "error", "since", "match", "key")
 MAX_NAMED = 3  # ids in the line for each reason to skip
 
 DESCRIPTION = """\
@@ -53,6 +54,7 @@ examples:
   greenworker failed list -A shop.tasks --since 1h
   greenworker failed show 3f2a9c1e -A shop.tasks
   greenworker failed retry --task 'shop.*' --error KeyError -A shop.tasks
+  greenworker failed retry --key customer=acme -A shop.tasks
   greenworker failed drop --match customer-17 --force -A shop.tasks
 """
 
@@ -66,6 +68,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="select failures of the last 30m, 2h, ..., or since 2031-01-31T14:00Z",
     )
     parser.add_argument("--match", metavar="TEXT", help="select by part of the arguments")
+    parser.add_argument(
+        "--key", metavar="NAME=VALUE", type=key_label, help="select by the key of a limit, such as customer=acme"
+    )
     dead.add_flags(parser, reason="select by part of the error message", asking="retry, drop")
 
 
@@ -80,6 +85,8 @@ def run(namespace: argparse.Namespace) -> int:
         if not found:
             chosen = ids or any(getattr(namespace, name) for name in FILTERS)
             hint = empty_span_hint(namespace.since)
+            if namespace.key:
+                hint += " A task has only the keys that its limits had when it failed; --match searches its arguments."
             print_stderr(f"No {'matching ' if chosen else ''}failed tasks from the queues {', '.join(queues)}.{hint}")
             return dead.EXIT_NOT_FOUND
         if action in dead.READ_ONLY_ACTIONS:
@@ -112,6 +119,8 @@ def _matches(task: FailedTask, ids: Sequence[str], namespace: argparse.Namespace
     if namespace.error and namespace.error.rpartition(".")[2] != task.content.last_death.kind:
         return False
     if namespace.since and task.at < namespace.since.isoformat():  # both are in UTC
+        return False
+    if namespace.key and {namespace.key, normal_label(namespace.key)}.isdisjoint(task.details.keys):
         return False
     if not namespace.match or namespace.match in task.details.arguments:
         return True

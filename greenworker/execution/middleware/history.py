@@ -26,7 +26,7 @@ from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded
 from greenworker.execution.request import Request
 from greenworker.execution.settlement import failure_if_lost
-from greenworker.protocol.display import RemoteValue, bounded_text, safe_str, shorten
+from greenworker.protocol.display import RemoteValue, bounded_text, error_message, safe_str, shorten
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.redaction import mask_error
 from greenworker.protocol.results import FAILURE, REJECTED, RETRY, REVOKED, SUCCESS
@@ -267,7 +267,7 @@ def unsuccessful(request: Request, outcome: Outcome, max_traceback_chars: int = 
     error_text = None
     if error is not None:
         error_name = bounded_text(type(error).__name__, MAX_ERROR_CHARS)
-        error_text = shorten(call.error(safe_str(error)), MAX_ERROR_CHARS)
+        error_text = shorten(call.error(error_message(error)), MAX_ERROR_CHARS)
     traceback = None
     if outcome.traceback:
         traceback = _end_of(call.error(outcome.traceback), max_traceback_chars)
