@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Any, Concatenate, Literal, Never, Protocol, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, Never, Protocol, Unpack, cast, overload
 
 from greenworker.app import eager
 from greenworker.app.builtin_tasks import add_builtin_tasks
@@ -43,6 +43,9 @@ from greenworker.schedules import Schedule
 from greenworker.service.template_link import ParentDuties, TemplateLink
 from greenworker.settings.model import Settings
 from greenworker.settings.named import PeriodicSettings
+
+if TYPE_CHECKING:
+    from greenworker.app.history import Attempt
 
 type Packages = Iterable[str] | Callable[[], Iterable[str]]
 
@@ -367,6 +370,25 @@ class App(Client):
         confirm some. If a call is invalid, the calls before it may have been sent, unless it is among the first 100.
         """
         return send_all(self, calls)
+
+    def history(
+        self,
+        task: str | None = None,
+        *,
+        keys: Mapping[str, Any] | None = None,
+        state: str | None = None,
+        since: datetime | None = None,
+        limit: int = 50,
+    ) -> list[Attempt]:
+        """Return the latest ``limit`` attempts that match all filters, newest first, from ``[task] history``.
+
+        ``task`` is a task name, in which * matches any text. ``keys`` has values for the keys of the task's limits, as
+        in ``{"customer": "acme"}``. The call blocks. It raises BrokerError or StateFolderError if the history's store
+        is unavailable, and TypeError or ValueError for an invalid filter.
+        """
+        from greenworker.app.history import read_history  # imported lazily: most processes never read it
+
+        return read_history(self.settings, task=task, keys=keys, state=state, since=since, limit=limit)
 
     def signature(
         self,

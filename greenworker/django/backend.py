@@ -37,7 +37,10 @@ _app_for = functools.cache(DjangoApp)  # Django creates a backend for each threa
 
 
 class Backend(api.BaseTaskBackend):  # type: ignore[misc]
-    """Sends Django's tasks to ``greenworker worker``. Raises ImproperlyConfigured for invalid ``OPTIONS``."""
+    """Sends Django's tasks to ``greenworker worker``. Raises ImproperlyConfigured for invalid ``OPTIONS``.
+
+    ``app`` is the App behind it, for ``app.history`` and ``app.control``.
+    """
 
     supports_defer = True
     supports_async_task = True

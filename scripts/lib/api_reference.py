@@ -29,7 +29,7 @@ All other modules are internal, and may change in any release.
 SECTIONS: Mapping[str, Mapping[str, str]] = {
     "Apps": {
         "greenworker.App": """task register_task autodiscover_tasks send_task bulk signature AsyncResult schedule
-            add_periodic_task add_middleware control events control_command inspect_command settings set_current
+            add_periodic_task add_middleware history control events control_command inspect_command settings set_current
             close""",
         "greenworker.shared_task": "",
         "greenworker.crontab": "",
@@ -48,6 +48,7 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
     "Results": {
         "greenworker.AsyncResult": "get state result traceback date_done children maybe_throw revoke forget aupdates",
         "greenworker.app.result.StateUpdate": "",
+        "greenworker.app.history.Attempt": "",
         "greenworker.GroupResult": "waiting failed completed_count save restore delete",
     },
     "Workflows": {
@@ -92,6 +93,9 @@ IN_FULL = {
     "App",
     "App.autodiscover_tasks",
     "App.bulk",
+    "App.history",
+    "Attempt",
+    "Backend",
     "Task.apply_async",
     "AsyncResult.get",
     "Control",

@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import Any
 
 from greenworker.app.app import App
+from greenworker.app.history import MAX_LIMIT
 from greenworker.app.remote.history import search_nodes
 from greenworker.app.remote.stored_history import HistoryReader
 from greenworker.app.remote.survey import ask_nodes, reply_timeout
@@ -20,7 +21,7 @@ from greenworker.cli.project import client_app
 from greenworker.cli.remote import print_json
 from greenworker.cli.replies import format_seconds, format_wait
 from greenworker.cli.terminal import Console, Table, Text
-from greenworker.cli.values import empty_span_hint, format_time, past_time
+from greenworker.cli.values import empty_span_hint, format_time, key_label, past_time
 from greenworker.errors import EXIT_OK, UsageError
 from greenworker.protocol.history import RUNS, Query
 from greenworker.protocol.results import FAILURE, IGNORED, PENDING, REJECTED, RETRY, REVOKED, SUCCESS
@@ -28,7 +29,6 @@ from greenworker.settings.command_line import WORDS
 
 SUMMARY = "Search the runs that have finished."
 EXIT_NOT_FOUND = 1
-MAX_LIMIT = 100_000
 MIN_WIDTH_FOR_COLUMNS = 176  # of the terminal; in a narrower one, each run takes two lines
 # The name of each state on the command line, and its style
 STATES = {
@@ -65,7 +65,11 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s [OPTIONS] [ID]"
     parser.add_argument(WORDS, metavar="ID", nargs="*", help="select the attempts of one task, and its children")
     parser.add_argument(
-        "--key", metavar="NAME=VALUE", type=_key, action="append", help="select by the key of a limit; can be repeated"
+        "--key",
+        metavar="NAME=VALUE",
+        type=key_label,
+        action="append",
+        help="select by the key of a limit; can be repeated",
     )
     parser.add_argument("--task", metavar="PATTERN", default="", help="select by task name; * matches any text")
     parser.add_argument("--state", type=_state, help=f"select by outcome: {_state_names()}")
@@ -89,12 +93,6 @@ def _state(text: str) -> str:
         if text.lower() in (name, state.lower()):
             return state
     raise argparse.ArgumentTypeError(f"expected one of {_state_names()}, got {text!r}")
-
-
-def _key(text: str) -> str:
-    if "=" not in text:
-        raise argparse.ArgumentTypeError(f"expected NAME=VALUE, such as customer=acme, got {text!r}")
-    return text
 
 
 def run(namespace: argparse.Namespace) -> int:
