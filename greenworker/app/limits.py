@@ -17,6 +17,7 @@ from greenworker.broker.limits.notation import (
     LimitKey,
     MaxRunning,
     Unique,
+    check_rates,
     check_scope,
     parse_fair,
     parse_max_running,
@@ -96,10 +97,7 @@ def read_limits(where: str, given: Mapping[str, Any], function: Callable[..., An
     """Parse the limits in a task's options. Raise ValueError with a message that starts with ``where``."""
     check_scope(f"{where}, rate_scope", given["rate_scope"])
     check_scope(f"{where}, running_scope", given["running_scope"])
-    try:
-        parse_rate(given["rate_limit"])
-    except ValueError as exc:
-        raise ValueError(f"{where}, rate_limit: {exc}") from None
+    check_rates(f"{where}, rate_limit", given["rate_limit"], function)
     if given.get("fair") is not None:
         parse_fair(where, given["fair"], function)
     max_running, unique = given["max_running"], given["unique"]
@@ -141,9 +139,15 @@ def limit_sections(settings: Settings, name: str) -> MatchingSections[LimitSetti
 def _suits_built_in(pattern: str, section: LimitSettings) -> bool:
     if pattern.startswith(BUILTIN_PREFIX):
         return True
-    needs_argument = any("argument" in str(getattr(section, name)).split() for name in OPTIONS)
-    has_keyed_rate = " " in (section.rate_limit or "")
+    has_weights = "of" in (section.rate_limit or "").split()
+    needs_argument = has_weights or any("argument" in str(getattr(section, name)).split() for name in OPTIONS)
+    has_keyed_rate = has_key(section.rate_limit)
     return not (needs_argument or has_keyed_rate or section.shared or section.pause_after or section.debounce)
+
+
+def has_key(rate: object) -> bool:
+    """Return whether a ``rate_limit`` is written with a key."""
+    return "per" in str(rate).split()
 
 
 def limit_source(matching: MatchingSections[LimitSettings], key: str) -> str | None:
@@ -188,7 +192,9 @@ def limits_of(task: LimitedTask) -> LimitOptions:
                 timed[key] = by, {"breaker": _breaker_rule(task, name, section, words)}
                 continue
             if key == "rate_limit":
-                (value,), by = split_key(f"{where}, {key}", value, task.declared_function)
+                words, by = split_key(f"{where}, {key}", value, task.declared_function)
+                value = " ".join(words)
+                check_rates(f"{where}, {key}", value, task.declared_function, by)
                 if by.kind != "task" and (rate := parse_rate(value)):
                     timed[key], value = (by, {"rate": rate, "burst": burst}), None
             options[key] = value

@@ -16,7 +16,7 @@ from kombu.utils.imports import symbol_by_name
 from greenworker.app.context import CURRENT
 from greenworker.app.limits import own_options, read_limits
 from greenworker.app.services import limit_store, no_limit_store
-from greenworker.broker.limits.notation import parse_rate
+from greenworker.broker.limits.notation import parse_rates
 from greenworker.celery_compat.batches import StrategyPool, prepare_batches
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.fast_path import HOOKS
@@ -66,7 +66,7 @@ def wrap_task(app: CeleryClient, name: str, celery: Any) -> CeleryTask:
         else:  # it may be the project's own attribute
             logger.warning("Task %s: ignoring isolation = %r; expected %s", name, isolation, ", ".join(ISOLATIONS))
     try:
-        parse_rate(celery.rate_limit)
+        parse_rates(celery.rate_limit)
     except ValueError as exc:
         raise AppError(
             f"task {name}, rate_limit: {exc}. Correct it in the task, task_annotations or task_default_rate_limit"

@@ -197,8 +197,9 @@ def rate_limit(
 ) -> Any:
     """Set a task's rate limit on each node. 0 removes the limit.
 
-    A rate is written ``"100/s"``, ``"10/m"`` or ``"1/h"``. If sent to all nodes, it also applies to greenworker nodes
-    that start later. In a Celery project, it lasts until a worker is restarted or reloaded.
+    A rate is written as in the setting, but without a key: ``"100/s"``, ``"10/m"`` or ``"500/m, 10000/d"``. If sent to
+    all nodes, it also applies to greenworker nodes that start later. In a Celery project, it lasts until a worker is
+    restarted or reloaded.
     """
     node.task_limits.set_rate(task_name, rate_limit)
     limited = node.app.tasks[task_name].rate_limit not in (None, 0, "0")

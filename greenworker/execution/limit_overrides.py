@@ -9,7 +9,7 @@ from typing import Any
 from greenworker.app.options import check_limits
 from greenworker.app.registry import Registry
 from greenworker.app.task import Task
-from greenworker.broker.limits.notation import parse_rate
+from greenworker.broker.limits.notation import check_rates
 from greenworker.broker.limits.rate_limits import RateLimits
 from greenworker.execution.state_table import StateTable
 from greenworker.protocol.control_state import RATE, TIME, now
@@ -39,15 +39,15 @@ class TaskLimits:
 
     def enforce(self, task: Task) -> None:
         """Put the current rate limit of ``task`` into effect. Call this in the loop, before its messages arrive."""
-        self._rates.limit(task.name, task.rate_limit)
+        self._rates.limit(task.name, task.rate_limit, task.declared_function)
 
     def set_rate(self, name: str, rate: str | float | None) -> None:
-        """Set a task's rate limit: ``"100/s"``, ``"10/m"``, ``"1/h"``, 0 for none, or None to restore the code's.
+        """Set a task's rate limit: any without a key, such as ``"10/m"``, 0 for none, or None to restore the code's.
 
         Raise NotRegistered for an unknown task, and ValueError for an invalid rate.
         """
         task = self._tasks[name]
-        parse_rate(rate)
+        check_rates(f"task {name}, rate_limit", rate, task.declared_function)
         self._changed_at.put({f"{RATE} {name}": now()})
         self._change(task, {"rate_limit": rate}, reset=rate is None)
 
@@ -88,4 +88,4 @@ class TaskLimits:
         for option, value in options.items():
             originals.setdefault(option, getattr(task, option))
             setattr(task, option, value)
-        self._rates.limit(task.name, task.rate_limit)
+        self.enforce(task)

@@ -268,11 +268,14 @@ class LimitSettings(PatternSettings):
     )
     rate_limit: str | None = optional(
         Text(
-            "RATE [per ...]",
-            "a rate such as 100/s, 10/m, 1/h or 10/m per argument account",
-            r"\d{1,9}(\.\d{1,9})?/[smh]" + _PER_KEY,
+            "RATE [of ...],... [per ...]",
+            "a rate such as 100/s, 10/m, 1/h, 10000/d, 100/10s or 10/m per argument account, or a list of whole "
+            "numbers such as 500/m, 60000/m of argument tokens",
+            TASK_RATES + _PER_KEY,
         ),
-        "Maximum number of task starts per second, minute or hour, in total or per key. 0/s means no limit.",
+        "Maximum number of task starts per second, minute, hour or day, in total or per key. With a list, a task "
+        "starts when every rate allows it. A rate with of counts the values of an argument or a header instead of the "
+        "starts. 0/s means no limit.",
         default_note="the task's own",
     )
     burst: int | None = optional(

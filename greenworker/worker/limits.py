@@ -14,7 +14,7 @@ from greenworker.broker.drivers import driver_class_for
 from greenworker.broker.limits.client import LimitClient
 from greenworker.broker.limits.keyed import UNLIMITED, KeyedLimit
 from greenworker.broker.limits.notation import WHOLE_TASK
-from greenworker.broker.limits.rate_limits import RateLimits, SharedRate
+from greenworker.broker.limits.rate_limits import RateLimits, StoreAccess
 from greenworker.broker.limits.store import SideQueue
 from greenworker.broker.mover import Mover
 from greenworker.execution.request import Request
@@ -293,23 +293,20 @@ class WorkerLimits:
 
     def _make_rates(self) -> RateLimits:
         """Create the rates that have no key. Those set by remote control are applied later, and override these."""
-        worker, calls = self._worker, self.calls
-
-        def make_shared(name: str, rate: float) -> SharedRate:
-            assert calls is not None
-            return SharedRate(
-                name,
-                rate,
-                calls=calls,
+        worker = self._worker
+        access = None
+        if self.calls is not None:
+            access = StoreAccess(
+                calls=self.calls,
                 clock=worker.clock,
                 call_soon=worker.call_soon,
                 on_granted=lambda: self._scheduler().wake(),
             )
-
         rates = RateLimits(
-            None if calls is None else make_shared,
+            access,
             lambda: worker.consumer.cluster.members.count,
             worker.settings.worker.processes or 1,
+            worker.call_soon,
         )
         for name, limits in self._limits.items():
             worker.app.tasks[name].rate_limit = limits.rate_limit

@@ -60,7 +60,7 @@ class Cluster:
             if number in self.stopped:
                 return
             while (delay := rate.delay_for(self.now, line[0], line[1:], len(line))) <= 0:
-                rate.take_for(self.now, line[0], 0.0)
+                rate.take_for(line[0], self.now, 0.0)
                 self.starts.append((self.now, number, line.pop(0)))
                 line.append(weights())
             stall = self.random.uniform(0.0, 0.8) if self.random.random() < self._stalls else 0.0
@@ -141,7 +141,7 @@ def test_only_the_shortest_period_spreads_the_starts(is_shared):
 
 def test_light_task_of_another_name_does_not_pass_a_heavy_one_that_waits():
     rate = LocalQuotas(parse_rates("100/m of header n"))
-    rate.take_for(0.0, (5.0,), 0.0)
+    rate.take_for((5.0,), 0.0, 0.0)
     assert rate.delay_for(30.0, (100.0,), (), 1) > 30
     assert rate.delay_for(30.0, (1.0,), (), 1) > 0
     assert rate.delay_for(31.0, (1.0,), (), 1) <= 0, "the heavy one is no longer offered"

@@ -21,6 +21,7 @@ from greenworker.base.records import record
 from greenworker.errors import AppError, GreenworkerError
 from greenworker.protocol.display import bounded_repr
 from greenworker.settings.kinds import MAX_SLOTS, Boolean, Duration, Integer, Text, ValueKind
+from greenworker.settings.named import TASK_RATES
 
 type Group = Literal["inspect", "control"]
 type Function = Callable[..., Any]
@@ -76,7 +77,11 @@ ID = Text("ID", "a task id without spaces", r"[^\s,]{1,255}")
 TASK = Text("TASK", "the name of a task, such as shop.tasks.add", patterns.NAME)
 PATTERN = Text("PATTERN", "a task name, in which * matches any text", patterns.NAME)
 QUEUE = Text("QUEUE", "a queue name without spaces", r"\S{1,255}")
-RATE = Text("RATE", "a rate such as 100/s, 10/m or 1/h, or 0 for no limit", r"[0-9]{1,9}(\.[0-9]{1,9})?(/[smh])?")
+RATE = Text(
+    "RATE",
+    'a rate such as 100/s, 10/m or 1/h, a quoted list such as "500/m, 10000/d", or 0 for no limit',
+    rf"[0-9]{{1,9}}(\.[0-9]{{1,9}})?|{TASK_RATES}",
+)
 SIGNAL = Text("SIGNAL", "the name of a signal, such as TERM or KILL", r"[A-Z0-9]{2,12}")
 STAMP = Text("HEADER=VALUE", "HEADER=VALUE, such as tenant=acme", r"[^=\s]+=.+")
 NAME = Text("NAME", "a name without spaces", r"\S{1,255}")

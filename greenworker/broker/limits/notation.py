@@ -245,6 +245,28 @@ def parse_rate(rate: str | float | None) -> float | None:
     return min((quota.per_second for quota in spreading(parse_rates(rate))), default=None)
 
 
+def check_rates(where: str, rate: str | float | None, function: Callable[..., Any], by: LimitKey = WHOLE_TASK) -> None:
+    """Raise ValueError, with a message that starts with ``where``, for rates that do not fit a task and its key."""
+    try:
+        quotas = parse_rates(rate)
+    except ValueError as exc:
+        raise ValueError(f"{where}: {exc}") from None
+    for quota in quotas:
+        if quota.weight:
+            kind, name = quota.weight.split()
+            _key(where, kind, name, function)
+    if by.kind != "task" and not is_plain(quotas):
+        raise ValueError(f"{where}: expected a single rate without a weight before {by.notation!r}, got {rate!r}")
+
+
+def weight_key(quota: Quota, function: Callable[..., Any]) -> LimitKey | None:
+    """Return what selects a call's weight, if the rate has one. The function need not have the argument."""
+    if not quota.weight:
+        return None
+    kind, name = quota.weight.split()
+    return _unchecked_key(kind, name, signature_of(function))
+
+
 def parse_max_running(where: str, given: str | int, function: Callable[..., Any]) -> MaxRunning:
     """Parse ``max_running`` for the task of ``function``. A ValueError's message starts with ``where``."""
     found = _MAX_RUNNING.fullmatch(str(given).strip())

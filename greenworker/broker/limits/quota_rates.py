@@ -41,7 +41,7 @@ class QuotaRate(Rate):
 
     def __init__(self, quotas: tuple[Quota, ...]) -> None:
         super().__init__(1.0)
-        self.quotas = quotas
+        self._quotas = quotas
         self._ones: Weights = (1.0,) * len(quotas)
         self._typical = self._ones
         self._averaged = 0
@@ -51,6 +51,10 @@ class QuotaRate(Rate):
         self._estimate_rate()
 
     @property
+    def quotas(self) -> tuple[Quota, ...]:
+        return self._quotas
+
+    @property
     def memory(self) -> float:
         return max(quota.period + margin(quota) for quota in self.quotas)
 
@@ -58,7 +62,7 @@ class QuotaRate(Rate):
         return self.delay_for(now, self._ones, itertools.repeat(self._ones), waiting)
 
     def take(self, now: float, received_at: float) -> None:
-        self.take_for(now, self._ones, received_at)
+        self.take_for(self._ones, now, received_at)
 
     def delay_for(self, now: float, weights: Weights, behind: Iterable[Weights], waiting: int) -> float:
         """Like ``delay``, for a task with these weights. ``behind`` has those of the tasks that probably follow it."""
@@ -70,7 +74,7 @@ class QuotaRate(Rate):
         self._first_seen_at = now
         return delay
 
-    def take_for(self, now: float, weights: Weights, received_at: float) -> None:
+    def take_for(self, weights: Weights, now: float, received_at: float) -> None:
         """Like ``take``, after ``delay_for``."""
         self._take(now, weights, received_at)
         self._averaged = min(self._averaged + 1, AVERAGED)
