@@ -31,7 +31,10 @@ class Cluster:
         return self.now
 
     def read_clock(self):
-        return self.now + STORE_AHEAD
+        store_time = self.now + STORE_AHEAD
+        if self.random.random() < self._stalls:  # a busy worker reads the answer late
+            self.now += self.random.uniform(0.0, 0.3)
+        return store_time
 
     def swap_bursts(self, swaps):
         for swap in swaps:
@@ -71,9 +74,10 @@ class Cluster:
     def run(self, seconds):
         end = self.now + seconds
         while self._events and self._events[0][0] < end:
-            self.now, _, job = heapq.heappop(self._events)
+            due, _, job = heapq.heappop(self._events)
+            self.now = max(self.now, due)
             job()
-        self.now = end
+        self.now = max(self.now, end)
 
     def varied(self):
         return round(20 * 100 ** self.random.random())

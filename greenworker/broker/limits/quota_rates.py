@@ -22,6 +22,7 @@ from greenworker.broker.limits.quotas import (
     Booking,
     Correction,
     QuotaClaim,
+    StoreTime,
     Usage,
     Weights,
     book_all,
@@ -147,6 +148,7 @@ class Grant(NamedTuple):
     booked_at: float
     due: float
     lapses_at: float
+    store_time: StoreTime
 
 
 class SharedQuotas(QuotaRate):
@@ -198,9 +200,9 @@ class SharedQuotas(QuotaRate):
         assert grant is not None
         self._grants.remove(grant)
         self._taken += 1
-        late_by = now - grant.due
-        if late_by > self._tolerated_delay:
-            self._correct_soon(Correction(weights, grant.booked_at, grant.booked_at + late_by))
+        started_at = grant.store_time.at_most(now)
+        if started_at > grant.booked_at + self._tolerated_delay:
+            self._correct_soon(Correction(weights, grant.booked_at, started_at))
 
     def _grant_for(self, weights: Weights) -> Grant | None:
         return next((grant for grant in self._grants if grant.weights == weights), None)
@@ -240,13 +242,12 @@ class SharedQuotas(QuotaRate):
 
     def _ask(self, wanted: Sequence[Weights]) -> None:
         booking = None
-        offset = 0.0
+        store_time = None
         try:
-            store_now = self._client.store.read_clock()
-            offset = self._clock.monotonic() - store_now
-            booking = self._book(wanted, store_now)
+            store_time = StoreTime.read(self._client.store, self._clock)
+            booking = self._book(wanted, store_time.now)
         finally:
-            self._call_soon(functools.partial(self._on_reply, wanted, booking, offset))
+            self._call_soon(functools.partial(self._on_reply, wanted, booking, store_time))
 
     def _book(self, wanted: Sequence[Weights], store_now: float) -> Booking | None:
         corrections = [self._corrections.popleft() for _ in range(len(self._corrections))]
@@ -262,15 +263,14 @@ class SharedQuotas(QuotaRate):
 
     # --- in the loop ------------------------------------------------------------------------------------------------
 
-    def _on_reply(self, wanted: Sequence[Weights], booking: Booking | None, offset: float) -> None:
-        """``offset`` converts the store's times to monotonic ones."""
+    def _on_reply(self, wanted: Sequence[Weights], booking: Booking | None, store_time: StoreTime | None) -> None:
         now = self._clock.monotonic()
         pause = RETRY_DELAY
-        if booking is not None:
+        if booking is not None and store_time is not None:
             for weights, booked_at in zip(wanted, booking.starts, strict=False):
-                due = booked_at + offset
-                self._new_grants.append(Grant(weights, booked_at, due, max(due, now) + HORIZON))
-            self._full_until = booking.next_at + offset
+                due = store_time.reached_at(booked_at)
+                self._new_grants.append(Grant(weights, booked_at, due, max(due, now) + HORIZON, store_time))
+            self._full_until = store_time.reached_at(booking.next_at)
             pause = 0.0
             if len(booking.starts) < len(wanted):
                 pause = min(max(POLL_INTERVAL, self._full_until - now - HORIZON), MAX_PAUSE)

@@ -20,16 +20,16 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from greenworker.base.clock import Clock
 from greenworker.base.records import record
 from greenworker.broker.limits.notation import Quota, spreading
 from greenworker.broker.limits.store import HORIZON, BurstSwap, LimitStore
 
 SLICES = 100  # per period. The starts of one slice are counted together, so a Usage stays small at any rate
 # A service counts a call when it arrives, which is a varying time after the task's start. So starts are counted for
-# this share of the period longer, within these seconds.
-MARGIN_SHARE = 0.02
-MIN_MARGIN = 0.05
-MAX_MARGIN = 2.0
+# this share of the period longer, up to these seconds.
+MARGIN_SHARE = 0.05
+MAX_MARGIN = 1.0
 # The share of a quota by which weights may run ahead of an even pace. Without it, the time that a heavy task has waited
 # for room would be lost.
 LEAD_SHARE = 0.1
@@ -47,6 +47,30 @@ class Correction:
     weights: Weights
     booked_at: float
     started_at: float | None
+
+
+@record
+class StoreTime:
+    """The store's clock showed ``now`` at some moment between two monotonic times. A busy worker has them far apart."""
+
+    now: float
+    asked_at: float
+    answered_at: float
+
+    @classmethod
+    def read(cls, store: LimitStore, clock: Clock) -> StoreTime:
+        """Ask the store. Raises LimitStoreError."""
+        asked_at = clock.monotonic()
+        now = store.read_clock()
+        return cls(now, asked_at, clock.monotonic())
+
+    def reached_at(self, store_time: float) -> float:
+        """Return a monotonic time at which the store's clock has certainly reached ``store_time``."""
+        return self.answered_at + store_time - self.now
+
+    def at_most(self, monotonic: float) -> float:
+        """Return the latest time that the store's clock can show at a monotonic time."""
+        return self.now + monotonic - self.asked_at
 
 
 @record
@@ -206,7 +230,7 @@ class Usage:
 
 def margin(quota: Quota) -> float:
     """Return the seconds for which a start is counted beyond the period."""
-    return min(max(MIN_MARGIN, quota.period * MARGIN_SHARE), MAX_MARGIN)
+    return min(quota.period * MARGIN_SHARE, MAX_MARGIN)
 
 
 def _counted_until(quota: Quota, at: float) -> int:
@@ -216,7 +240,7 @@ def _counted_until(quota: Quota, at: float) -> int:
 
 
 def book_all(store: LimitStore, claims: Sequence[QuotaClaim], now: float) -> list[Booking | None]:
-    """Book the starts of each claim, in order. ``now`` is from ``store.read_clock``. Raises LimitStoreError.
+    """Book the starts of each claim, in order. ``now`` is the store's time. Raises LimitStoreError.
 
     A claim gets None, and has no effect, if other workers were quicker at every attempt.
     """
