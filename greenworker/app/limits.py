@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pkgutil
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import replace
+from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 from greenworker.app.options import HasSettings
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
 BUILTIN_PREFIX = "celery."  # of the tasks that Celery itself defines
 OPTIONS = ("rate_limit", "rate_scope", "max_running", "running_scope", "unique", "debounce", "debounce_max_wait")
+OWN = ""  # stands for the pattern of a task's ``own_section``
 # The limit that each of these options qualifies
 QUALIFIED = {
     "rate_scope": "rate_limit",
@@ -50,6 +51,7 @@ class LimitedTask(Protocol):
     name: str
     unique: str | None
     fair: str | None
+    own_section: LimitSettings
 
     @property
     def declared_function(self) -> Callable[..., Any]:
@@ -127,8 +129,47 @@ def own_options(task: object) -> dict[str, Any]:
     return {name: getattr(task, name) for name in (*OPTIONS, "fair")}
 
 
+class LimitLayers(MatchingSections[LimitSettings]):
+    """The sections of a task, and beneath them its own, whose pattern is OWN and not among ``patterns``.
+
+    A task's own value applies unless a section has one, even if it qualifies a section's limit. An empty value only
+    stops the inheritance from other sections.
+    """
+
+    def __init__(self, matching: MatchingSections[LimitSettings], own: LimitSettings) -> None:
+        sections = {pattern: matching.sections[pattern] for pattern in matching.patterns}
+        super().__init__({**sections, OWN: own}, matching.patterns)
+
+    def source(self, key: str) -> str | None:
+        return self._or_own(super().source(key), key)
+
+    def source_of_qualifier(self, key: str, limit: str) -> str | None:
+        pattern = super().source_of_qualifier(key, limit)
+        if self.is_shared(limit):  # the tasks that share a limit must agree on it
+            return pattern
+        return self._or_own(pattern, key)
+
+    def filled(self, pattern: str) -> LimitSettings:
+        """Return a section with the task's own values for the keys that it does not set, unless it is shared."""
+        section = self.sections[pattern]
+        if section.shared:
+            return section
+        unset = [field.name for field in fields(section) if getattr(section, field.name) is None]
+        return replace(section, **{name: getattr(self.sections[OWN], name) for name in unset})
+
+    def _or_own(self, pattern: str | None, key: str) -> str | None:
+        if pattern is None and getattr(self.sections[OWN], key) is not None:
+            return OWN
+        return pattern
+
+
+def limit_layers(task: LimitedTask) -> LimitLayers:
+    """Return where to look up a task's limits. Those in OPTIONS, and ``fair``, fall back to its attributes."""
+    return LimitLayers(limit_sections(task.app.settings, task.name), task.own_section)
+
+
 def limit_sections(settings: Settings, name: str) -> MatchingSections[LimitSettings]:
-    """Return the sections that apply to a task. For Celery's own tasks, a wildcard may only have simple limits."""
+    """Return the INI file's part of ``limit_layers``. Celery's own tasks get only simple limits from a wildcard."""
     matching = matching_sections(settings.limits, name)
     if name.startswith(BUILTIN_PREFIX):
         patterns = [each for each in matching.patterns if _suits_built_in(each, settings.limits[each])]
@@ -164,9 +205,9 @@ def setting_name(settings: Settings, section: str, key: str, task: str) -> str:
 
 def inheritance_advice(kind: str, matching: MatchingSections[Any], key: str) -> str:
     """Return the end of such a message if the task has inherited the setting, and otherwise nothing."""
-    narrowest = matching.patterns[0]
-    if matching.source(key) == narrowest:
+    if matching.source(key) in (OWN, *matching.patterns[:1]):
         return ""
+    narrowest = matching.patterns[0]
     return f'. [{kind} {narrowest}] inherits that key; to stop that, write "{key} =" there'
 
 
@@ -175,17 +216,19 @@ def limits_of(task: LimitedTask) -> LimitOptions:
     settings = task.app.settings
     options = own_options(task)
     limits = read_limits(f"task {task.name}", options, task.declared_function)
-    matching = limit_sections(settings, task.name)
+    matching = limit_layers(task)
     burst_pattern = limit_source(matching, "burst")
-    burst = 1 if burst_pattern is None else settings.limits[burst_pattern].burst or 1
+    burst = 1 if burst_pattern is None else matching.sections[burst_pattern].burst or 1
     timed: dict[str, tuple[LimitKey, dict[str, Any]]] = {}
     for key in (*OPTIONS, "pause_after"):  # one at a time, so that an error has the right line
         pattern = limit_source(matching, key)
         if pattern is None:
             continue
-        name, section = f"limit {pattern}", settings.limits[pattern]
+        name, section = f"limit {pattern}", matching.filled(pattern)
         value = getattr(section, key)
-        where = f"{settings.origin(name, key)}: [{name}] of task {task.name}"
+        where = f"task {task.name}"
+        if pattern != OWN:
+            where = f"{settings.origin(name, key)}: [{name}] of {where}"
         try:
             if key == "pause_after":
                 words, by = split_key(f"{where}, {key}", value, task.declared_function)
@@ -256,8 +299,8 @@ def _keyed_limits(
     """Combine the limits that have the same key and budget. ``budgets`` has the ``_shared_budget`` of each."""
     parts = [(budgets[name], *timed[name]) for name in ("pause_after", "rate_limit") if name in timed]
     if (running := limits.max_running) is not None:
-        fields = {"count": running.count, "shared_running": limits.shared_running}
-        parts.append((budgets["max_running"], running.key, fields))
+        counted = {"count": running.count, "shared_running": limits.shared_running}
+        parts.append((budgets["max_running"], running.key, counted))
     keyed: dict[tuple[str, str, str], KeyedLimit] = {}
     for budget, key, given in parts:
         index = budget, key.kind, key.name
@@ -266,10 +309,13 @@ def _keyed_limits(
     return tuple(keyed.values())
 
 
-def exception_classes_named(where: str, names: Iterable[str]) -> tuple[type[BaseException], ...]:
+def exception_classes_named(where: str, names: Iterable[str | type[BaseException]]) -> tuple[type[BaseException], ...]:
     """Import exception classes. Raise SettingsError with a message that starts with ``where``."""
     classes = []
     for name in names:
+        if not isinstance(name, str):  # from a task's definition
+            classes.append(name)
+            continue
         expected = f"{where}: expected an exception class, such as OSError or requests.Timeout, got {name!r}"
         try:
             found = pkgutil.resolve_name(name if "." in name or ":" in name else f"builtins:{name}")

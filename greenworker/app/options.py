@@ -21,13 +21,33 @@ RETRY_TIMES = ("default_retry_delay", "retry_backoff", "retry_backoff_max")
 MAX_PRIORITY = 255  # AMQP has one byte for it
 
 
-class UnboundOptions(TypedDict, total=False):
+class LimitKeywords(TypedDict, total=False):
+    """The limits of a task. They take the values of the settings with the same names in ``[limit PATTERN]``.
+
+    A duration may also be a number of seconds, and ``rate_limit`` a number per second.
+    """
+
+    rate_limit: str | float | None
+    burst: int | None
+    rate_scope: str
+    max_running: str | int | None
+    running_scope: str
+    ordered: str | None
+    fair: str | None
+    pause_after: str | None
+    pause_on: Iterable[type[BaseException]] | None
+    max_pause: str | float | None
+    give_up_after: str | float | None
+    debounce: str | float | None
+    debounce_max_wait: str | float | None
+    log_keys: bool | None
+    unique: str | None
+
+
+class UnboundOptions(LimitKeywords, total=False):
     """The options of ``@app.task(...)`` except ``bind``, which changes the arguments that callers pass.
 
-    Times are in seconds. ``rate_limit`` is "10/s", "100/m", "1000/h", or a number per second.
-
-    See broker/limits/notation.py for the syntax of ``max_running`` and ``unique``. Both scopes are "worker" or
-    "cluster". ``isolation`` is "green" or "process".
+    Times are in seconds. ``isolation`` is "green" or "process".
     """
 
     name: str
@@ -36,14 +56,6 @@ class UnboundOptions(TypedDict, total=False):
     queue: str
     priority: int
     expires: float | datetime
-    rate_limit: str | float | None
-    rate_scope: str
-    max_running: str | int | None
-    running_scope: str
-    fair: str | None
-    unique: str | None
-    debounce: str | float | None
-    debounce_max_wait: str | float | None
     time_limit: float | None
     soft_time_limit: float | None
     acks_late: bool

@@ -23,6 +23,7 @@ from greenworker.app.limits import own_options, read_limits
 from greenworker.app.options import (
     RETRY_TIMES,
     FromSettings,
+    LimitKeywords,
     MessageOptions,
     RunOptions,
     SendOptions,
@@ -49,7 +50,7 @@ from greenworker.errors import AppError, EncodeError, Ignore, MaxRetriesExceeded
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.locks import TYPES_HEADER
 from greenworker.protocol.results import ResultMeta
-from greenworker.settings.named import GREEN, ISOLATIONS
+from greenworker.settings.named import GREEN, ISOLATIONS, LimitSettings
 
 EMPTY_CELL = types.CellType()  # the closure cell of a variable that is not assigned yet
 
@@ -75,6 +76,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):  # noqa: UP04
     given: dict[str, Any]
     for_runs: RunOptions | None = None
     typed_call: TypedCall | None = None  # only with pydantic=True
+    own_section = LimitSettings()  # the limits of its definition that are not attributes: see app/own_limits.py
     class_options: ClassVar[dict[str, Any]] = {}  # options from the bodies of the class and its bases
     has_own_call: ClassVar[bool] = False  # if True, the worker calls ``__call__`` instead of ``run``
 
@@ -170,7 +172,22 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):  # noqa: UP04
         self.typing: bool = options.get("typing", True)
         self._signature = signature_of(self.run) if self.typing else None
         self._positional_counts = _positional_counts(self._signature) if self._signature is not None else range(0)
-        read_limits(where, own_options(self), self.run)  # validate now, so that mistakes are reported at the definition
+        self._read_limits(where, options)
+
+    def _read_limits(self, where: str, options: TaskOptions) -> None:
+        """Do it now, so that mistakes are reported at the definition."""
+        given = options.keys() & LimitKeywords.__annotations__
+        if not given:
+            return
+        from greenworker.app.own_limits import read_own_section  # imported lazily: most tasks have no limits
+
+        self.own_section = read_own_section(where, options, self.declared_function)
+        for name in given:
+            if (value := getattr(self.own_section, name)) is not None:
+                setattr(self, name, value)
+        if self.own_section.rate_limit is not None:
+            self.rate_limit = None  # the attribute is the rate without a key, which remote control may change
+        read_limits(where, own_options(self), self.declared_function)
 
     def __repr__(self) -> str:
         return f"<Task {self.name or type(self).__qualname__}>"

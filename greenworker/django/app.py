@@ -135,7 +135,6 @@ class DjangoApp(App):
             self.periodic_tasks.append(new_periodic_task(self, name, name, schedule, location=location))
         decorator = self.task(name=name, base=DjangoTask, bind=True, typing=False, **options)
         task = cast(DjangoTask, decorator(body_of(definition)))
-        task.definition = definition
         task.runs_one_at_a_time = self._is_from_other_package(definition.func)
 
     def _is_from_other_package(self, function: Any) -> bool:

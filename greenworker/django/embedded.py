@@ -35,7 +35,7 @@ def create_embedded_files(app: Client) -> None:
         results = results_store(settings, lambda: app.publisher, create=True)
         results.start()
         results.stop()
-    if settings.limits and (limits := limit_store(settings, create=True)):
+    if limits := limit_store(settings, create=True):  # for ``unique``, which a task that is imported later may have
         with closing(limits):
             limits.acquire([])  # it opens its file on first use
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Any, Literal, TypedDict, Unpack
+from typing import Any, Literal, Unpack
 
-from greenworker.app.options import check_names
+from greenworker.app.options import LimitKeywords, check_names
 from greenworker.schedules import Schedule
 
 OPTIONS_ATTRIBUTE = "greenworker_options"  # of the function; functools.wraps copies it
 
 
-class DjangoTaskOptions(TypedDict, total=False):
+class DjangoTaskOptions(LimitKeywords, total=False):
     """Options as in ``@app.task(...)``, and a ``schedule`` as in ``App.schedule``. Times are in seconds."""
 
     autoretry_for: Sequence[type[BaseException]]
@@ -30,7 +30,7 @@ class DjangoTaskOptions(TypedDict, total=False):
 
 
 def task_options[Function: Callable[..., Any]](**options: Unpack[DjangoTaskOptions]) -> Callable[[Function], Function]:
-    """Decorator, below Django's ``@task``: state the task's retries, time limits, isolation and schedule.
+    """Decorator, below Django's ``@task``: state the task's retries, limits, time limits, isolation and schedule.
 
     The INI file overrides them, and other backends ignore them. Raises TypeError for an unknown option.
     """

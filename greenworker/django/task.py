@@ -11,8 +11,10 @@ from typing import Any
 
 from django.utils import timezone
 
+from greenworker.app.client import Client
 from greenworker.app.context import TaskContext
 from greenworker.app.hooks import ExceptionInfo
+from greenworker.app.options import TaskOptions
 from greenworker.app.task import Task
 from greenworker.django import api, records
 from greenworker.errors import GreenworkerError
@@ -25,11 +27,18 @@ logger = logging.getLogger(__name__)
 # How a task waits until its RUNNING state is stored. A single wait would run out while another task blocks the loop.
 RUNNING_WAITS = (0.1,) * 10  # seconds
 
+DEFINITION_ATTRIBUTE = "greenworker_definition"  # of a body
+
 
 class DjangoTask(Task):
     """The task that runs ``definition``, a Task of Django's."""
 
     definition: Any
+
+    def define(self, app: Client, name: str, options: TaskOptions, function: Callable[..., Any] | None) -> None:
+        """``function`` is from ``body_of``. The limits in ``options`` are checked against ``declared_function``."""
+        self.definition = vars(function)[DEFINITION_ATTRIBUTE]
+        super().define(app, name, options, function)
 
     @property
     def declared_function(self) -> Callable[..., Any]:
@@ -136,4 +145,6 @@ def body_of(definition: Any) -> Callable[..., Any]:
     async def run_async(task: DjangoTask, /, *args: Any, **kwargs: Any) -> Any:
         return records.escape(api.normalize_json(await call(task, args, kwargs)))
 
-    return functools.wraps(definition.func)(run_async if inspect.iscoroutinefunction(definition.func) else run)
+    body = functools.wraps(definition.func)(run_async if inspect.iscoroutinefunction(definition.func) else run)
+    setattr(body, DEFINITION_ATTRIBUTE, definition)
+    return body

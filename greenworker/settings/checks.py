@@ -65,7 +65,7 @@ def _violations(settings: Settings) -> Iterator[Violation]:
         yield from _pattern(table.ROUTE, pattern)
     for pattern, limits in settings.limits.items():
         yield from _pattern(table.LIMIT, pattern)
-        yield from _limits(f"{table.LIMIT.name} {pattern}", limits)
+        yield from limit_violations(f"{table.LIMIT.name} {pattern}", limits)
     for pattern, limits_of_host in settings.hosts.items():
         yield from _host(f"{table.HOST.name} {pattern}", pattern, limits_of_host, settings.hosts)
     for pattern in settings.tasks:
@@ -187,7 +187,7 @@ def _pattern(named: table.Section, pattern: str) -> Iterator[Violation]:
         )
 
 
-def _limits(section: str, limits: LimitSettings) -> Iterator[Violation]:
+def limit_violations(section: str, limits: LimitSettings) -> Iterator[Violation]:
     needs = {
         "shared": ("rate_limit", "max_running", "pause_after"),
         "pause_on": ("pause_after",),

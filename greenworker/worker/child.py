@@ -241,7 +241,7 @@ class ChildWorker:
         request = self._make_request(job)
         result = self._execute(job, request)
         outcome = result.outcome
-        if type(outcome) is not Succeeded and self._app.settings.limits:
+        if type(outcome) is not Succeeded and (self._app.settings.limits or request.task.own_section.pause_after):
             from greenworker.execution.middleware.breakers import with_verdict  # imported lazily, as in worker/limits
 
             outcome = with_verdict(request, outcome)

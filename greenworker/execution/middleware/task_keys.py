@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from greenworker.app.app import App
-from greenworker.app.limits import LimitOptions, limit_sections, limits_of
+from greenworker.app.limits import LimitOptions, limit_layers, limits_of
 from greenworker.app.task_keys import label_of, named_keys, value_text
 from greenworker.base.clock import Clock
 from greenworker.broker.publisher import Outgoing
@@ -105,12 +105,12 @@ def _merge_closest(batches: list[ParkedBatch], now: float) -> None:
 
 
 class KeysInLog(Middleware):
-    """Gives the JSON formatter the keys of the tasks whose section has ``log_keys``."""
+    """Gives the JSON formatter the keys of the tasks that have ``log_keys``."""
 
     runs_in_child = True
 
     def __init__(self, app: App) -> None:
-        logged = [task for task in app.tasks.values() if limit_sections(app.settings, task.name).get("log_keys")]
+        logged = [task for task in app.tasks.values() if limit_layers(task).get("log_keys")]
         self._keys = {task.name: named_keys(task) for task in logged}
         self._current: dict[str, Mapping[str, str]] = {}  # by task id, like the next
         self._ended: OrderedDict[str, Mapping[str, str]] = OrderedDict()

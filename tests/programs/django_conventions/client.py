@@ -7,6 +7,7 @@ from django.test import SimpleTestCase, override_settings
 from shop import jobs
 from shop.tasks import API, echo
 
+from greenworker.app.limits import limits_of
 from greenworker.django import get_progress, task_options
 from tests.support.polling import wait_until
 
@@ -14,6 +15,14 @@ from tests.support.polling import wait_until
 def finished(result):
     wait_until(lambda: result.refresh() or result.is_finished, timeout=40)
     return result
+
+
+def notify(context, account, size):
+    pass
+
+
+def ping(account, size):
+    pass
 
 
 class Options(SimpleTestCase):
@@ -55,3 +64,13 @@ class Options(SimpleTestCase):
             task_options(max_retry=1)
         with self.assertRaisesMessage(TypeError, "put it below @task"):
             task_options()(echo)
+        with self.assertRaisesMessage(ValueError, "pause_after: the function has no argument 'context'"):
+            jobs.task(takes_context=True)(task_options(pause_after="1 failure in 1m per argument context")(notify))
+
+    def test_limits(self):
+        options = {"rate_limit": "5/m, 900/m of argument size", "pause_after": "2 failures in 1m per argument account"}
+        for function in (notify, ping):
+            limited = jobs.task(takes_context=function is notify)(task_options(**options, burst=3)(function))
+            limits = limits_of(limited.get_backend().app.tasks[limited.module_path])
+            assert (limits.rate_limit, limits.burst) == (options["rate_limit"], 3)
+            assert limits.keyed[0].key.value(["acme", 7], {}, {}) == "acme"
