@@ -1,0 +1,109 @@
+"""Lists of rates and rates with weights, on real workers and against a provider that refuses what exceeds them."""
+
+import random
+
+import pytest
+
+from greenworker.app.remote.survey import survey
+from tests.conftest import new_broker_url
+from tests.support import speed
+from tests.support.polling import wait_until
+from tests.support.scene import BROKERS, Scene
+from tests.support.servers.metered_provider import metered_provider
+
+pytestmark = pytest.mark.full
+
+APP = "tests.support.task_modules.metered_tasks:app"
+PERIOD = 10  # seconds
+REQUESTS, TOKENS = 200, 60_000
+RATES = f"{REQUESTS}/{PERIOD}s, {TOKENS}/{PERIOD}s of argument request.tokens"
+
+
+def new_scene(folder, request, broker, **sections):
+    results = new_broker_url("redis", folder, request) if broker == "rabbitmq" else False
+    return Scene(folder, new_broker_url(broker, folder, request), app=APP, results=results, **sections)
+
+
+def calls(provider, account, count):
+    """Return arguments whose tokens vary 100-fold."""
+    dice = random.Random(count)
+    return [(provider.url, account, {"tokens": round(20 * 100 ** dice.random())}) for _ in range(count)]
+
+
+def set_aside(scene):
+    found = survey(scene.client, ["celery"], nodes=False)
+    return sum(found.parked.get(side.name, 0) for side in found.side_queues)
+
+
+@pytest.mark.parametrize("broker", BROKERS)
+def test_provider_refuses_nothing_through_a_kill_and_a_restart(tmp_path, request, broker):
+    limit = {"limit tests.complete": {"rate_limit": RATES, "rate_scope": "cluster"}}
+    with metered_provider(REQUESTS, TOKENS, PERIOD) as provider, new_scene(tmp_path, request, broker, **limit) as scene:
+        first, _ = scene.start("one", "two")
+        scene.send_each("complete", calls(provider, "acme", 3_000))
+        wait_until(lambda: len(provider.served) > 150, 60.0, "the backlog is under way")
+        wait_until(lambda: set_aside(scene) > 2_000, 30.0, "the backlog waits on the broker")
+        first.kill()
+        scene.start("three")
+        wait_until(lambda: len(provider.served) > 550, 90.0, "four periods' calls")
+        assert not provider.refused
+        speed.at_least(provider.use("acme"), 0.9, "of the quota")
+
+
+@pytest.fixture(scope="module")
+def scene(request, tmp_path_factory):
+    with new_scene(tmp_path_factory.mktemp("quotas"), request, "sqlite") as scene:
+        scene.start("one")
+        yield scene
+
+
+def settle(scene):
+    """Return once the worker has had time for the earlier messages."""
+    for _ in range(3):
+        scene.wait_notes(1, *scene.send("deliver_green", "other", ""))
+
+
+def test_invalid_weights_count_as_one_with_one_warning_and_a_new_limit_keeps_the_count(scene):
+    weights = [None, "12", -1, float("nan"), float("inf"), True, [3], 0]
+    ids = scene.send_each("weigh", [(), *((weight,) for weight in weights), (1,)])
+    scene.wait_notes(9, *ids)
+    settle(scene)
+    assert not scene.notes(ids[-1])
+    assert scene.workers[0].output.count("its rate_limit expected a number of 0 or more in the argument tokens") == 1
+
+    (reply,) = scene.client.control.rate_limit("tests.weigh", "9/d of argument size", reply=True, limit=1)
+    assert "the function has no argument 'size'" in str(reply)
+    (one_more,) = scene.send("weigh", 1)
+    scene.client.control.rate_limit("tests.weigh", "1000/s, 9/d of argument tokens", reply=True, limit=1)
+    scene.wait_notes(10, *ids, one_more)
+    settle(scene)
+    assert len(scene.notes(*ids, one_more)) == 10
+
+
+def test_weight_above_a_workers_whole_quota_runs_and_uses_it_up(scene):
+    ids = scene.send("weigh_here", headers={"cost": 10**18}) + scene.send("weigh_here", headers={"cost": 1})
+    scene.wait_notes(1, ids[0])
+    settle(scene)
+    assert not scene.notes(ids[1])
+
+
+@pytest.mark.parametrize("isolation", ["green", "process"])
+def test_breaker_from_the_definition(scene, isolation):
+    task = f"deliver_{isolation}"
+    scene.wait_notes(3, *scene.send(task, "own mistake", "key", count=3))
+    scene.wait_notes(2, *scene.send(task, "down", "os", count=2))
+
+    def open_breakers():
+        found = survey(scene.client, ["celery"], nodes=False).breakers
+        return [each for each in found if task in repr(each)]
+
+    wait_until(open_breakers, 20.0, "a breaker is open")
+    (breaker,) = open_breakers()
+    assert "OSError" in repr(breaker)
+
+
+def test_rate_per_key_and_burst_from_the_definition(scene):
+    scene.send_each("per_account", [(account, "") for account in "aaabbb"])
+    wait_until(lambda: len(scene.ids("a") + scene.ids("b")) >= 4, 20.0, "four starts")
+    settle(scene)
+    assert (len(scene.ids("a")), len(scene.ids("b"))) == (2, 2)
