@@ -175,6 +175,8 @@ class SharedQuotas(QuotaRate):
         self._on_granted = on_granted
         self._owner = os.urandom(8).hex()
         self._tolerated_delay = min(map(margin, quotas)) / 4
+        # The store must hear of a late start before it books those that come a period later.
+        self._usable_for = min(HORIZON, min(quota.period for quota in quotas) / 5)
         self._grants: list[Grant] = []  # the earliest first; only ``delay`` and ``take`` use it
         self._new_grants: deque[Grant] = deque()  # from the loop to those
         self._corrections: deque[Correction] = deque()  # from those to the thread of LimitClient
@@ -269,7 +271,7 @@ class SharedQuotas(QuotaRate):
         if booking is not None and store_time is not None:
             for weights, booked_at in zip(wanted, booking.starts, strict=False):
                 due = store_time.reached_at(booked_at)
-                self._new_grants.append(Grant(weights, booked_at, due, max(due, now) + HORIZON, store_time))
+                self._new_grants.append(Grant(weights, booked_at, due, max(due, now) + self._usable_for, store_time))
             self._full_until = store_time.reached_at(booking.next_at)
             pause = 0.0
             if len(booking.starts) < len(wanted):

@@ -21,6 +21,10 @@ def notify(context, account, size):
     pass
 
 
+def mistaken(context, account):
+    pass
+
+
 def ping(account, size):
     pass
 
@@ -65,7 +69,7 @@ class Options(SimpleTestCase):
         with self.assertRaisesMessage(TypeError, "put it below @task"):
             task_options()(echo)
         with self.assertRaisesMessage(ValueError, "pause_after: the function has no argument 'context'"):
-            jobs.task(takes_context=True)(task_options(pause_after="1 failure in 1m per argument context")(notify))
+            jobs.task(takes_context=True)(task_options(pause_after="1 failure in 1m per argument context")(mistaken))
 
     def test_limits(self):
         options = {"rate_limit": "5/m, 900/m of argument size", "pause_after": "2 failures in 1m per argument account"}
