@@ -19,9 +19,11 @@ from greenworker.broker.limits.notation import (
     Unique,
     check_rates,
     check_scope,
+    is_plain,
     parse_fair,
     parse_max_running,
     parse_rate,
+    parse_rates,
     parse_unique,
     split_key,
 )
@@ -237,9 +239,10 @@ def limits_of(task: LimitedTask) -> LimitOptions:
             if key == "rate_limit":
                 words, by = split_key(f"{where}, {key}", value, task.declared_function)
                 value = " ".join(words)
-                check_rates(f"{where}, {key}", value, task.declared_function, by)
-                if by.kind != "task" and (rate := parse_rate(value)):
-                    timed[key], value = (by, {"rate": rate, "burst": burst}), None
+                check_rates(f"{where}, {key}", value, task.declared_function)
+                if by.kind != "task" and parse_rates(value):
+                    timed[key] = by, _rate_fields(value, burst)
+                    value = None
             options[key] = value
             limits = read_limits(where, options, task.declared_function)
         except ValueError as exc:
@@ -252,6 +255,12 @@ def limits_of(task: LimitedTask) -> LimitOptions:
         keyed=_keyed_limits(task.name, budgets, limits, timed),
         fair=_fairness(task, limits),
     )
+
+
+def _rate_fields(rates: str, burst: int) -> dict[str, Any]:
+    """Return the fields of KeyedLimit for a rate per key."""
+    quotas = parse_rates(rates)
+    return {"rate": parse_rate(rates), "burst": burst, "quotas": () if is_plain(quotas) else quotas}
 
 
 def _shared_budget(matching: MatchingSections[LimitSettings], limit: str) -> str:

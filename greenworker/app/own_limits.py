@@ -43,9 +43,9 @@ def _read(where: str, key: str, kind: ValueKind[Any], given: Any, function: Call
     except ValueError:
         raise ValueError(f"{where}: expected {kind.expected}, got {given!r}") from None
     if isinstance(value, str):
-        words, by = split_key(where, value, function)
+        words, _ = split_key(where, value, function)
         if key == "rate_limit":
-            check_rates(where, " ".join(words), function, by)
+            check_rates(where, " ".join(words), function)
     return value
 
 

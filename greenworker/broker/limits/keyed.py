@@ -8,7 +8,7 @@ from typing import Any
 
 from greenworker.base.records import record
 from greenworker.broker.limits.breaker import BreakerRule
-from greenworker.broker.limits.notation import LimitKey
+from greenworker.broker.limits.notation import LimitKey, Quota
 from greenworker.broker.limits.store import HORIZON, SideQueue
 
 UNLIMITED = 1_000_000_000  # permits
@@ -29,6 +29,7 @@ class KeyedLimit:
     count: int = UNLIMITED
     shared_running: bool = True
     rate: float | None = None
+    quotas: tuple[Quota, ...] = ()  # a list of rates, or one with a weight. ``rate`` is then no more than a bound
     burst: int = 1
     shared_rate: bool = False
     breaker: BreakerRule | None = None
@@ -56,6 +57,8 @@ class KeyedLimit:
     @property
     def batch(self) -> int:
         """How many messages of one key may be fetched ahead of their start."""
+        if self.quotas:  # whether a second one would fit depends on the first
+            return 1
         ahead = UNMETERED_BATCH if self.rate is None else self.burst + math.floor(self.rate * HORIZON)
         return min(ahead, self.count, MAX_BATCH)
 

@@ -245,8 +245,8 @@ def parse_rate(rate: str | float | None) -> float | None:
     return min((quota.per_second for quota in spreading(parse_rates(rate))), default=None)
 
 
-def check_rates(where: str, rate: str | float | None, function: Callable[..., Any], by: LimitKey = WHOLE_TASK) -> None:
-    """Raise ValueError, with a message that starts with ``where``, for rates that do not fit a task and its key."""
+def check_rates(where: str, rate: str | float | None, function: Callable[..., Any]) -> None:
+    """Raise ValueError, with a message that starts with ``where``, for rates that do not fit a task."""
     try:
         quotas = parse_rates(rate)
     except ValueError as exc:
@@ -255,8 +255,6 @@ def check_rates(where: str, rate: str | float | None, function: Callable[..., An
         if quota.weight:
             kind, name = quota.weight.split()
             _key(where, kind, name, function)
-    if by.kind != "task" and not is_plain(quotas):
-        raise ValueError(f"{where}: expected a single rate without a weight before {by.notation!r}, got {rate!r}")
 
 
 def weight_key(quota: Quota, function: Callable[..., Any]) -> LimitKey | None:

@@ -19,6 +19,7 @@ import math
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from greenworker.base.clock import Clock
 from greenworker.base.records import record
@@ -84,6 +85,19 @@ class QuotaClaim:
     wanted: Sequence[Weights]
     corrections: Sequence[Correction] = ()
 
+    def apply(self, usage: Usage, now: float) -> Booking:
+        """See Usage.book."""
+        return usage.book(self, now)
+
+
+class UsageClaim(Protocol):
+    """A change to the Usage of the limit ``name``. It is applied again if another worker was quicker."""
+
+    @property
+    def name(self) -> str: ...
+
+    def apply(self, usage: Usage, now: float) -> Booking: ...
+
 
 @record
 class Booking:
@@ -99,10 +113,12 @@ class Usage:
 
     ``counted`` has the sums of weights, by the millisecond at which they stop counting. ``ahead`` has a time, and the
     weight by which the starts were ahead of an even pace then. Neither depends on a quota's count, which may change.
+    Only a key has ``awaited``, the weights of a task that did not fit: see execution/scheduling/gates/key_quotas.py.
     """
 
     counted: dict[str, dict[int, float]] = field(default_factory=dict)
     ahead: dict[str, tuple[float, float]] = field(default_factory=dict)
+    awaited: dict[str, float] = field(default_factory=dict)
     turn_of: str = ""
     turn_until: float = 0.0
     next_turn_of: str = ""
@@ -114,13 +130,14 @@ class Usage:
             return cls()
         stored = json.loads(text)
         counted = {label: dict(sums) for label, sums in stored["counted"].items()}
-        return cls(counted, stored["ahead"], *stored["turn"])
+        return cls(counted, stored["ahead"], stored["awaited"], *stored["turn"])
 
     def dump(self) -> str:
         """Return a text that is unique, or two workers that book the same start would both find theirs stored."""
         stored = {
             "counted": {label: list(sums.items()) for label, sums in self.counted.items() if sums},
             "ahead": self.ahead,
+            "awaited": self.awaited,
             "turn": [self.turn_of, self.turn_until, self.next_turn_of],
             "write": os.urandom(8).hex(),
         }
@@ -239,7 +256,7 @@ def _counted_until(quota: Quota, at: float) -> int:
     return math.ceil((end_of_slice + quota.period + margin(quota)) * 1_000)
 
 
-def book_all(store: LimitStore, claims: Sequence[QuotaClaim], now: float) -> list[Booking | None]:
+def book_all(store: LimitStore, claims: Sequence[UsageClaim], now: float) -> list[Booking | None]:
     """Book the starts of each claim, in order. ``now`` is the store's time. Raises LimitStoreError.
 
     A claim gets None, and has no effect, if other workers were quicker at every attempt.
@@ -257,7 +274,7 @@ def book_all(store: LimitStore, claims: Sequence[QuotaClaim], now: float) -> lis
         for name, text in texts.items():
             usage = Usage.of(text)
             for number in numbers[name]:
-                tried[number] = usage.book(claims[number], now)
+                tried[number] = claims[number].apply(usage, now)
             ttl = max(0.0, usage.needed_until - now) + TURN_TIMEOUT
             swaps.append(BurstSwap(f"quota:{name}", text, usage.dump(), ttl))
         for name, swap, stored in zip(list(texts), swaps, store.swap_bursts(swaps), strict=True):

@@ -86,7 +86,7 @@ class KeyCounts(Middleware):
 def _key_rates(limits: LimitOptions) -> Iterator[tuple[str, tuple[float, bool]]]:
     """Yield the items of NodeReport.key_rates. A rate also holds up the tasks that ``fair`` has parked by its key."""
     for limit in limits.keyed:
-        if limit.rate is None:
+        if limit.rate is None or limit.quotas:  # how fast those let a backlog go depends on its weights
             continue
         yield limit.name, (limit.rate, limit.shared_rate)
         if limits.fair is not None and limits.fair.key.name == limit.key.name:

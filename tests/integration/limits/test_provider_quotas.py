@@ -50,6 +50,20 @@ def test_provider_refuses_nothing_through_a_kill_and_a_restart(tmp_path, request
         speed.at_least(provider.use("acme"), 0.9, "of the quota")
 
 
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
+def test_each_account_has_its_own_quotas(tmp_path, request, broker):
+    rates = f"50/{PERIOD}s, 15000/{PERIOD}s of argument request.tokens per argument account"
+    limit = {"limit tests.complete_for": {"rate_limit": rates, "rate_scope": "cluster"}}
+    with metered_provider(50, 15_000, PERIOD) as provider, new_scene(tmp_path, request, broker, **limit) as scene:
+        scene.start("one", "two")
+        scene.send_each("complete_for", calls(provider, "acme", 400) + calls(provider, "zenith", 401))
+        wait_until(lambda: set_aside(scene) > 500, 30.0, "the backlogs wait on the broker")
+        for account in ("acme", "zenith"):
+            wait_until(lambda account=account: len(provider.calls_of(account)) > 100, 90.0, "three periods' calls")
+            speed.at_least(provider.use(account), 0.8, "of the quota")
+        assert not provider.refused
+
+
 @pytest.fixture(scope="module")
 def scene(request, tmp_path_factory):
     with new_scene(tmp_path_factory.mktemp("quotas"), request, "sqlite") as scene:
@@ -107,3 +121,23 @@ def test_rate_per_key_and_burst_from_the_definition(scene):
     wait_until(lambda: len(scene.ids("a") + scene.ids("b")) >= 4, 20.0, "four starts")
     settle(scene)
     assert (len(scene.ids("a")), len(scene.ids("b"))) == (2, 2)
+
+
+def test_key_whose_next_task_does_not_fit_today_waits_on_the_broker_and_lets_no_light_one_pass(scene):
+    scene.wait_notes(1, *scene.send("weigh_for", 6, headers={"tenant": "full"}))
+    parked = set_aside(scene)
+    held = scene.send("weigh_for", 6, headers={"tenant": "full"})
+    wait_until(lambda: set_aside(scene) == parked + 1, 20.0, "the heavy task is parked")
+    held += scene.send("weigh_for", 1, headers={"tenant": "full"})
+    scene.wait_notes(2, *scene.send("weigh_for", 5, count=2, headers={"tenant": "free"}))
+    wait_until(lambda: set_aside(scene) == parked + 2, 20.0, "the light task is parked")
+    assert not scene.notes(*held)
+
+
+def test_heavy_task_of_a_key_keeps_its_place_while_it_waits_for_room(scene):
+    ids = []
+    for tokens in (6, 10):
+        ids += scene.send("weigh_often", tokens, headers={"tenant": "acme"})
+        settle(scene)
+    ids += scene.send("weigh_often", 1, headers={"tenant": "acme"})
+    assert [line["id"] for line in scene.wait_notes(2, *ids)] == ids[:2]

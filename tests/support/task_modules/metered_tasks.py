@@ -32,6 +32,8 @@ app.task(name="tests.complete")(complete)
 app.task(name="tests.complete_for")(complete)
 app.task(name="tests.weigh", rate_limit="1000/s, 8/d of argument tokens", rate_scope="cluster")(weigh)
 app.task(name="tests.weigh_here", rate_limit="100/s, 10/h of header cost")(weigh)
+app.task(name="tests.weigh_for", rate_limit="100/s, 10/d of argument tokens per header tenant")(weigh)
+app.task(name="tests.weigh_often", rate_limit="10/4s of argument tokens per header tenant")(weigh)
 for isolation in ("green", "process"):
     breaker: dict[str, Any] = {"pause_after": "2 failures in 1m per argument account", "pause_on": [OSError]}
     app.task(name=f"tests.deliver_{isolation}", isolation=isolation, **breaker)(deliver)

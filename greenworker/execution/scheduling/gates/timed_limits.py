@@ -31,6 +31,7 @@ from greenworker.execution.middleware.breakers import Breakers, RunReport, repor
 from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.gates.base import Answer, Suspend
+from greenworker.execution.scheduling.gates.key_quotas import KeyQuotas
 from greenworker.execution.scheduling.gates.limiter import CHECK_DELAY, Limiter, Permit
 from greenworker.execution.scheduling.pacer import Batch
 from greenworker.execution.scheduling.stats import TaskStats
@@ -55,6 +56,7 @@ class Question:
     wanted: int
     answer: Future[Permit | None] | None = None
     held: Permit | None = None
+    request: Request | None = None
     breaker: Breaker = CLOSED
     allowed: int | None = None
     delay: float = 0.0
@@ -75,6 +77,7 @@ class TimedLimiter(Limiter):
     def __init__(self, *, breakers: Breakers, **services: Any) -> None:
         super().__init__(**services)
         self._breakers = breakers
+        self._quotas = KeyQuotas(self._client.store, self._clock, self._family)
         self._confirmed: set[Request] = set()  # their breaker has agreed, and they have not waited since
         self._arrivals: deque[Question] = deque()
         self._reports: deque[RunReport] = deque()
@@ -103,7 +106,10 @@ class TimedLimiter(Limiter):
         """Ask the breaker again after any wait: it may have opened since."""
         permit = self._permits.get(request)
         if permit is None:
+            self._quotas.cancel(request)  # it has given its permit up, and so has missed its start
             return super().acquire_last(request, now)
+        if self._by_name[permit.side.task].quotas and not self._quotas.has_start(request, now):
+            return self._suspend_to_ask(permit.side, request, now)
         if request in self._confirmed or self._by_name[permit.side.task].breaker is None:
             return None
         return self._suspend_to_ask(permit.side, request, now)
@@ -117,12 +123,14 @@ class TimedLimiter(Limiter):
     def _request_permit(self, side: SideQueue, request: Request) -> Future[Permit | None]:
         held = self._permits.get(request)
         answer: Future[Permit | None] = Future()
-        self._arrivals.append(Question(side, self._by_name[side.task], int(held is None), answer, held))
+        self._arrivals.append(Question(side, self._by_name[side.task], int(held is None), answer, held, request))
         self._work_soon()
         return answer
 
     def _on_answer(self, side: SideQueue, request: Request, had_permit: bool, answer: Future[Permit | None]) -> None:
-        if request in self._asked_at and answer.exception() is None:
+        if request not in self._asked_at:  # it has left while its start was being booked
+            self._quotas.cancel(request)
+        elif answer.exception() is None:
             self._confirmed.add(request)
         super()._on_answer(side, request, had_permit, answer)
 
@@ -131,15 +139,21 @@ class TimedLimiter(Limiter):
         if request not in self._permits:
             self._client.start_renewing(permit.claim)
         super()._keep(request, permit)
+        if permit.due > self._unused_since.get(request, permit.due):  # its quotas have booked a later start
+            self._unused_since[request] = permit.due
 
     def on_release(self, request: Request) -> None:
         self._confirmed.discard(request)
+        if self._quotas.cancel(request):
+            self._work_soon()
         super().on_release(request)
 
     def before_run(self, request: Request) -> None:
         permit = self._permits.get(request)
         if permit is None:
             return
+        if self._quotas.on_start(request):
+            self._work_soon()
         if permit.breaker.opened_at and not permit.breaker.growing_since:
             limit = self._by_name[permit.side.task]
             self._reports.append(RunReport(permit.side.key, limit, permit.breaker, is_start=True))
@@ -189,7 +203,7 @@ class TimedLimiter(Limiter):
     def _return_start(self, permit: Permit) -> None:
         self._fetched.pop(permit.claim.holder, None)
         limit = self._by_name[permit.side.task]
-        if limit.rate is not None:
+        if limit.rate is not None and not limit.quotas:
             self._returned.append(self._starts_claim(permit.side, limit, -1))
             self._cancel_timer(permit.side.name)
 
@@ -259,6 +273,7 @@ class TimedLimiter(Limiter):
             questions = arrivals + self._take_wanted()
             self._ask_breakers(questions)
             self._ask_rates(questions)
+            self._quotas.ask(questions)
             self._ask_permits(questions)
             denied = {each.side for each in arrivals if not each.permits}
             self._listing.mark(*denied)  # before their first messages, which a crash must not hide
@@ -300,6 +315,8 @@ class TimedLimiter(Limiter):
         now = time.time()
         for each in questions:
             if each.limit.breaker is None:
+                if each.held is not None:  # it asks for a start of its quotas
+                    each.permits = [each.held]
                 continue
             each.breaker = Breaker.of(stored[each.side.key])
             each.allowed = each.breaker.allowed(each.limit.breaker, now)
@@ -311,7 +328,7 @@ class TimedLimiter(Limiter):
                 each.permits = [replace(each.held, breaker=each.breaker)]
 
     def _ask_rates(self, questions: Sequence[Question]) -> None:
-        metered = [each for each in questions if each.limit.rate is not None and each.wanted]
+        metered = [each for each in questions if each.limit.rate is not None and not each.limit.quotas and each.wanted]
         claims = [self._starts_claim(each.side, each.limit, each.wanted) for each in metered]
         answers = self._client.store.reserve_all(claims) if claims else []
         for each, claim, starts in zip(metered, claims, answers, strict=True):
@@ -328,7 +345,8 @@ class TimedLimiter(Limiter):
                 due = now + each.delay + (len(each.permits) / each.limit.rate if each.limit.rate else 0.0)
                 each.permits.append(Permit(claim, each.side, answer.mark, due, each.breaker))
         short = [each for each in questions if each.limit.rate is not None and len(each.permits) < each.wanted]
-        self._return_starts([self._starts_claim(q.side, q.limit, len(q.permits) - q.wanted) for q in short])
+        reserved = [each for each in short if not each.limit.quotas]
+        self._return_starts([self._starts_claim(q.side, q.limit, len(q.permits) - q.wanted) for q in reserved])
         for each in short:
             each.wait = None  # it waits for a task to finish
 
