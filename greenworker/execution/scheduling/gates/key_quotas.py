@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from greenworker.base.clock import Clock
 from greenworker.base.records import record
@@ -22,12 +22,21 @@ from greenworker.broker.limits.quotas import Booking, Correction, QuotaClaim, St
 from greenworker.broker.limits.store import HORIZON, LimitStore, SideQueue
 from greenworker.broker.limits.weights import Scale
 from greenworker.execution.request import Request
-
-if TYPE_CHECKING:
-    from greenworker.execution.scheduling.gates.timed_limits import Question
+from greenworker.execution.scheduling.gates.limiter import Permit
 
 MAX_HOLD = 90.0  # seconds; more than a quota for a minute ever needs
 LATE = 0.02  # seconds after which the store is told when a start has really happened
+
+
+class QuotaQuestion(Protocol):
+    """The part of a Question of ``timed_limits`` that this module reads and fills in."""
+
+    side: SideQueue
+    limit: KeyedLimit
+    request: Request | None
+    wanted: int
+    wait: float | None
+    permits: list[Permit]
 
 
 @record
@@ -116,7 +125,7 @@ class KeyQuotas:
 
     # --- in the thread of LimitClient -------------------------------------------------------------------------------
 
-    def ask(self, questions: Sequence[Question]) -> None:
+    def ask(self, questions: Sequence[QuotaQuestion]) -> None:
         """Fill in the questions whose limits have quotas, after their breakers have been asked."""
         asking = [each for each in questions if each.limit.quotas and (each.wanted or self._must_book(each))]
         corrections = [self._corrections.popleft() for _ in range(len(self._corrections))]
@@ -136,11 +145,11 @@ class KeyQuotas:
                 self._booked[question.request] = BookedStart(claim.claim, claim.weights, at, store_time)
                 question.permits = [replace(question.permits[0], due=store_time.reached_at(at))]
 
-    def _must_book(self, question: Question) -> bool:
+    def _must_book(self, question: QuotaQuestion) -> bool:
         """Only a request that holds a permit, with its breaker's consent, has one in its question by now."""
         return bool(question.permits) and question.request not in self._booked
 
-    def _claim_for(self, question: Question) -> KeyClaim:
+    def _claim_for(self, question: QuotaQuestion) -> KeyClaim:
         claim = self._claim(question.side, question.limit)
         request = question.request
         if request is None or question.wanted:
