@@ -10,6 +10,7 @@ from tests.support import speed
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, Scene
 from tests.support.servers.metered_provider import metered_provider
+from tests.support.worker import run
 
 pytestmark = pytest.mark.full
 
@@ -141,3 +142,15 @@ def test_heavy_task_of_a_key_keeps_its_place_while_it_waits_for_room(scene):
         settle(scene)
     ids += scene.send("weigh_often", 1, headers={"tenant": "acme"})
     assert [line["id"] for line in scene.wait_notes(2, *ids)] == ids[:2]
+
+
+def test_celery_tasks_attributes_are_left_to_the_project(tmp_path):
+    (tmp_path / "proj.py").write_text(
+        "from celery import Celery\n"
+        "app = Celery('proj', broker='memory://')\n"
+        "@app.task(ordered=True, burst='loud', pause_after='1 failure in 1m')\n"
+        "def sort(): pass\n"
+    )
+    done = run(tmp_path, "check-config", "--import", "-A", "proj")
+    assert done.returncode == 0, done.stderr
+    assert "pause_after" not in done.stderr
