@@ -10,7 +10,7 @@ from greenworker.app.options import check_limits
 from greenworker.app.registry import Registry
 from greenworker.app.task import Task
 from greenworker.broker.limits.notation import check_rates
-from greenworker.broker.limits.rate_limits import RateLimits
+from greenworker.broker.limits.task_rates import RateLimits
 from greenworker.execution.state_table import StateTable
 from greenworker.protocol.control_state import RATE, TIME, now
 

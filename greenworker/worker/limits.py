@@ -14,8 +14,8 @@ from greenworker.broker.drivers import driver_class_for
 from greenworker.broker.limits.client import LimitClient
 from greenworker.broker.limits.keyed import UNLIMITED, KeyedLimit
 from greenworker.broker.limits.notation import WHOLE_TASK
-from greenworker.broker.limits.rate_limits import RateLimits, StoreAccess
 from greenworker.broker.limits.store import SideQueue
+from greenworker.broker.limits.task_rates import RateLimits, StoreAccess
 from greenworker.broker.mover import Mover
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.gates.base import Divert

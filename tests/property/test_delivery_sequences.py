@@ -20,8 +20,8 @@ import pytest
 from greenworker.broker.delivery import Delivery, Envelope, Settlement
 from greenworker.broker.limits.keyed import KeyedLimit
 from greenworker.broker.limits.notation import parse_max_running
-from greenworker.broker.limits.rate_limits import RateLimits
 from greenworker.broker.limits.store import SideQueue
+from greenworker.broker.limits.task_rates import RateLimits
 from greenworker.broker.mover import Mover
 from greenworker.broker.publisher import Outgoing, Replacement, publish_then_ack
 from greenworker.broker.replacer import Replacer

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from greenworker.base import patterns
 from greenworker.base.clock import Clock, Timer
 from greenworker.broker.delivery import Delivery, Settlement
-from greenworker.broker.limits.rate_limits import RateLimits
+from greenworker.broker.limits.task_rates import RateLimits
 from greenworker.broker.publisher import Outgoing
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger

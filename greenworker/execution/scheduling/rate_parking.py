@@ -23,8 +23,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from greenworker.base.clock import Clock
-from greenworker.broker.limits.rate_limits import RateLimits
 from greenworker.broker.limits.store import RATE_KEY, SideQueue
+from greenworker.broker.limits.task_rates import RateLimits
 from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.fair.parking import MAX_FETCH, MAX_WAIT, START_EVERY

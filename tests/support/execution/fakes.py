@@ -9,7 +9,7 @@ from typing import Any
 
 from greenworker.app.app import App
 from greenworker.broker.delivery import Delivery, Envelope, Settlement
-from greenworker.broker.limits.rate_limits import RateLimits
+from greenworker.broker.limits.task_rates import RateLimits
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.limits.rate_limits import RateLimits
 from greenworker.broker.limits.store import SideQueue
+from greenworker.broker.limits.task_rates import RateLimits
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.task_stores import StartLog
 from greenworker.execution.executor import TaskExecutor

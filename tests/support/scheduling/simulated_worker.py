@@ -30,8 +30,8 @@ from greenworker.broker.limits.breaker import Breaker, BreakerRule
 from greenworker.broker.limits.client import LimitClient
 from greenworker.broker.limits.keyed import KeyedLimit
 from greenworker.broker.limits.notation import WHOLE_TASK
-from greenworker.broker.limits.rate_limits import RateLimits
 from greenworker.broker.limits.store import LimitStoreOptions
+from greenworker.broker.limits.task_rates import RateLimits
 from greenworker.broker.replacer import Fate
 from greenworker.broker.search import DEPTH, Search, SearchResult
 from greenworker.broker.sqlite.limits import SqliteLimits

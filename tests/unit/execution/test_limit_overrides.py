@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from greenworker.broker.limits.rate_limits import RateLimits
+from greenworker.broker.limits.task_rates import RateLimits
 from greenworker.errors import NotRegistered
 from greenworker.execution.limit_overrides import TaskLimits
 from greenworker.execution.state_table import StateTable

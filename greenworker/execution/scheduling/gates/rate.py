@@ -5,8 +5,8 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 
-from greenworker.broker.limits.rate_limits import RateLimits
 from greenworker.broker.limits.store import HORIZON
+from greenworker.broker.limits.task_rates import RateLimits
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.gates.base import Answer, Gate
 from greenworker.execution.scheduling.pacer import Batch

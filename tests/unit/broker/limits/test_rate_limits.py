@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from greenworker.broker.limits.notation import parse_rate
-from greenworker.broker.limits.rate_limits import RateLimits, TokenBucket
+from greenworker.broker.limits.rate_limits import TokenBucket
+from greenworker.broker.limits.task_rates import RateLimits
 from tests.support.clocks import FakeClock
 from tests.support.execution.fakes import start_delays
 
