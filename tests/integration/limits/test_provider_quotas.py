@@ -15,8 +15,9 @@ from tests.support.worker import run
 pytestmark = pytest.mark.full
 
 APP = "tests.support.task_modules.metered_tasks:app"
-PERIOD = 10  # seconds
-REQUESTS, TOKENS = 200, 60_000
+PERIOD = 30  # seconds; long enough for the whole margin of a second, which a busy machine needs
+KEY_PERIOD = 10
+REQUESTS, TOKENS = 600, 180_000
 RATES = f"{REQUESTS}/{PERIOD}s, {TOKENS}/{PERIOD}s of argument request.tokens"
 
 
@@ -40,22 +41,23 @@ def set_aside(scene):
 def test_provider_refuses_nothing_through_a_kill_and_a_restart(tmp_path, request, broker):
     limit = {"limit tests.complete": {"rate_limit": RATES, "rate_scope": "cluster"}}
     with metered_provider(REQUESTS, TOKENS, PERIOD) as provider, new_scene(tmp_path, request, broker, **limit) as scene:
+        scene.send_each("complete", calls(provider, "acme", 3_000))  # first, since the provider is in this process
         first, _ = scene.start("one", "two")
-        scene.send_each("complete", calls(provider, "acme", 3_000))
-        wait_until(lambda: len(provider.served) > 150, 60.0, "the backlog is under way")
+        wait_until(lambda: len(provider.served) > 450, 90.0, "the backlog is under way")
         wait_until(lambda: set_aside(scene) > 2_000, 30.0, "the backlog waits on the broker")
         first.kill()
         scene.start("three")
-        wait_until(lambda: len(provider.served) > 550, 90.0, "four periods' calls")
+        wait_until(lambda: len(provider.served) > 1_150, 150.0, "three periods' calls")
         assert not provider.refused
         speed.at_least(provider.use("acme"), 0.9, "of the quota")
 
 
 @pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
 def test_each_account_has_its_own_quotas(tmp_path, request, broker):
-    rates = f"50/{PERIOD}s, 15000/{PERIOD}s of argument request.tokens per argument account"
+    rates = f"50/{KEY_PERIOD}s, 15000/{KEY_PERIOD}s of argument request.tokens per argument account"
     limit = {"limit tests.complete_for": {"rate_limit": rates, "rate_scope": "cluster"}}
-    with metered_provider(50, 15_000, PERIOD) as provider, new_scene(tmp_path, request, broker, **limit) as scene:
+    quotas = 50, 15_000, KEY_PERIOD
+    with metered_provider(*quotas) as provider, new_scene(tmp_path, request, broker, **limit) as scene:
         scene.start("one", "two")
         scene.send_each("complete_for", calls(provider, "acme", 400) + calls(provider, "zenith", 401))
         wait_until(lambda: set_aside(scene) > 500, 30.0, "the backlogs wait on the broker")
