@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pkgutil
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import replace
+from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 from greenworker.app.options import HasSettings
@@ -17,10 +17,13 @@ from greenworker.broker.limits.notation import (
     LimitKey,
     MaxRunning,
     Unique,
+    check_rates,
     check_scope,
+    is_plain,
     parse_fair,
     parse_max_running,
     parse_rate,
+    parse_rates,
     parse_unique,
     split_key,
 )
@@ -34,6 +37,7 @@ if TYPE_CHECKING:
 
 BUILTIN_PREFIX = "celery."  # of the tasks that Celery itself defines
 OPTIONS = ("rate_limit", "rate_scope", "max_running", "running_scope", "unique", "debounce", "debounce_max_wait")
+OWN = ""  # stands for the pattern of a task's ``own_section``
 # The limit that each of these options qualifies
 QUALIFIED = {
     "rate_scope": "rate_limit",
@@ -49,6 +53,7 @@ class LimitedTask(Protocol):
     name: str
     unique: str | None
     fair: str | None
+    own_section: LimitSettings
 
     @property
     def declared_function(self) -> Callable[..., Any]:
@@ -96,10 +101,7 @@ def read_limits(where: str, given: Mapping[str, Any], function: Callable[..., An
     """Parse the limits in a task's options. Raise ValueError with a message that starts with ``where``."""
     check_scope(f"{where}, rate_scope", given["rate_scope"])
     check_scope(f"{where}, running_scope", given["running_scope"])
-    try:
-        parse_rate(given["rate_limit"])
-    except ValueError as exc:
-        raise ValueError(f"{where}, rate_limit: {exc}") from None
+    check_rates(f"{where}, rate_limit", given["rate_limit"], function)
     if given.get("fair") is not None:
         parse_fair(where, given["fair"], function)
     max_running, unique = given["max_running"], given["unique"]
@@ -129,8 +131,47 @@ def own_options(task: object) -> dict[str, Any]:
     return {name: getattr(task, name) for name in (*OPTIONS, "fair")}
 
 
+class LimitLayers(MatchingSections[LimitSettings]):
+    """The sections of a task, and beneath them its own, whose pattern is OWN and not among ``patterns``.
+
+    A task's own value applies unless a section has one, even if it qualifies a section's limit. An empty value only
+    stops the inheritance from other sections.
+    """
+
+    def __init__(self, matching: MatchingSections[LimitSettings], own: LimitSettings) -> None:
+        sections = {pattern: matching.sections[pattern] for pattern in matching.patterns}
+        super().__init__({**sections, OWN: own}, matching.patterns)
+
+    def source(self, key: str) -> str | None:
+        return self._or_own(super().source(key), key)
+
+    def source_of_qualifier(self, key: str, limit: str) -> str | None:
+        pattern = super().source_of_qualifier(key, limit)
+        if self.is_shared(limit):  # the tasks that share a limit must agree on it
+            return pattern
+        return self._or_own(pattern, key)
+
+    def filled(self, pattern: str) -> LimitSettings:
+        """Return a section with the task's own values for the keys that it does not set, unless it is shared."""
+        section = self.sections[pattern]
+        if section.shared:
+            return section
+        unset = [field.name for field in fields(section) if getattr(section, field.name) is None]
+        return replace(section, **{name: getattr(self.sections[OWN], name) for name in unset})
+
+    def _or_own(self, pattern: str | None, key: str) -> str | None:
+        if pattern is None and getattr(self.sections[OWN], key) is not None:
+            return OWN
+        return pattern
+
+
+def limit_layers(task: LimitedTask) -> LimitLayers:
+    """Return where to look up a task's limits. Those in OPTIONS, and ``fair``, fall back to its attributes."""
+    return LimitLayers(limit_sections(task.app.settings, task.name), task.own_section)
+
+
 def limit_sections(settings: Settings, name: str) -> MatchingSections[LimitSettings]:
-    """Return the sections that apply to a task. For Celery's own tasks, a wildcard may only have simple limits."""
+    """Return the INI file's part of ``limit_layers``. Celery's own tasks get only simple limits from a wildcard."""
     matching = matching_sections(settings.limits, name)
     if name.startswith(BUILTIN_PREFIX):
         patterns = [each for each in matching.patterns if _suits_built_in(each, settings.limits[each])]
@@ -141,9 +182,15 @@ def limit_sections(settings: Settings, name: str) -> MatchingSections[LimitSetti
 def _suits_built_in(pattern: str, section: LimitSettings) -> bool:
     if pattern.startswith(BUILTIN_PREFIX):
         return True
-    needs_argument = any("argument" in str(getattr(section, name)).split() for name in OPTIONS)
-    has_keyed_rate = " " in (section.rate_limit or "")
+    has_weights = "of" in (section.rate_limit or "").split()
+    needs_argument = has_weights or any("argument" in str(getattr(section, name)).split() for name in OPTIONS)
+    has_keyed_rate = has_key(section.rate_limit)
     return not (needs_argument or has_keyed_rate or section.shared or section.pause_after or section.debounce)
+
+
+def has_key(rate: object) -> bool:
+    """Return whether a ``rate_limit`` is written with a key."""
+    return "per" in str(rate).split()
 
 
 def limit_source(matching: MatchingSections[LimitSettings], key: str) -> str | None:
@@ -160,9 +207,9 @@ def setting_name(settings: Settings, section: str, key: str, task: str) -> str:
 
 def inheritance_advice(kind: str, matching: MatchingSections[Any], key: str) -> str:
     """Return the end of such a message if the task has inherited the setting, and otherwise nothing."""
-    narrowest = matching.patterns[0]
-    if matching.source(key) == narrowest:
+    if matching.source(key) in (OWN, *matching.patterns[:1]):
         return ""
+    narrowest = matching.patterns[0]
     return f'. [{kind} {narrowest}] inherits that key; to stop that, write "{key} =" there'
 
 
@@ -171,26 +218,31 @@ def limits_of(task: LimitedTask) -> LimitOptions:
     settings = task.app.settings
     options = own_options(task)
     limits = read_limits(f"task {task.name}", options, task.declared_function)
-    matching = limit_sections(settings, task.name)
+    matching = limit_layers(task)
     burst_pattern = limit_source(matching, "burst")
-    burst = 1 if burst_pattern is None else settings.limits[burst_pattern].burst or 1
+    burst = 1 if burst_pattern is None else matching.sections[burst_pattern].burst or 1
     timed: dict[str, tuple[LimitKey, dict[str, Any]]] = {}
     for key in (*OPTIONS, "pause_after"):  # one at a time, so that an error has the right line
         pattern = limit_source(matching, key)
         if pattern is None:
             continue
-        name, section = f"limit {pattern}", settings.limits[pattern]
+        name, section = f"limit {pattern}", matching.filled(pattern)
         value = getattr(section, key)
-        where = f"{settings.origin(name, key)}: [{name}] of task {task.name}"
+        where = f"task {task.name}"
+        if pattern != OWN:
+            where = f"{settings.origin(name, key)}: [{name}] of {where}"
         try:
             if key == "pause_after":
                 words, by = split_key(f"{where}, {key}", value, task.declared_function)
                 timed[key] = by, {"breaker": _breaker_rule(task, name, section, words)}
                 continue
             if key == "rate_limit":
-                (value,), by = split_key(f"{where}, {key}", value, task.declared_function)
-                if by.kind != "task" and (rate := parse_rate(value)):
-                    timed[key], value = (by, {"rate": rate, "burst": burst}), None
+                words, by = split_key(f"{where}, {key}", value, task.declared_function)
+                value = " ".join(words)
+                check_rates(f"{where}, {key}", value, task.declared_function)
+                if by.kind != "task" and parse_rates(value):
+                    timed[key] = by, _rate_fields(value, burst)
+                    value = None
             options[key] = value
             limits = read_limits(where, options, task.declared_function)
         except ValueError as exc:
@@ -203,6 +255,12 @@ def limits_of(task: LimitedTask) -> LimitOptions:
         keyed=_keyed_limits(task.name, budgets, limits, timed),
         fair=_fairness(task, limits),
     )
+
+
+def _rate_fields(rates: str, burst: int) -> dict[str, Any]:
+    """Return the fields of KeyedLimit for a rate per key."""
+    quotas = parse_rates(rates)
+    return {"rate": parse_rate(rates), "burst": burst, "quotas": () if is_plain(quotas) else quotas}
 
 
 def _shared_budget(matching: MatchingSections[LimitSettings], limit: str) -> str:
@@ -251,8 +309,8 @@ def _keyed_limits(
     """Combine the limits that have the same key and budget. ``budgets`` has the ``_shared_budget`` of each."""
     parts = [(budgets[name], *timed[name]) for name in ("pause_after", "rate_limit") if name in timed]
     if (running := limits.max_running) is not None:
-        fields = {"count": running.count, "shared_running": limits.shared_running}
-        parts.append((budgets["max_running"], running.key, fields))
+        counted = {"count": running.count, "shared_running": limits.shared_running}
+        parts.append((budgets["max_running"], running.key, counted))
     keyed: dict[tuple[str, str, str], KeyedLimit] = {}
     for budget, key, given in parts:
         index = budget, key.kind, key.name
@@ -261,10 +319,13 @@ def _keyed_limits(
     return tuple(keyed.values())
 
 
-def exception_classes_named(where: str, names: Iterable[str]) -> tuple[type[BaseException], ...]:
+def exception_classes_named(where: str, names: Iterable[str | type[BaseException]]) -> tuple[type[BaseException], ...]:
     """Import exception classes. Raise SettingsError with a message that starts with ``where``."""
     classes = []
     for name in names:
+        if not isinstance(name, str):  # from a task's definition
+            classes.append(name)
+            continue
         expected = f"{where}: expected an exception class, such as OSError or requests.Timeout, got {name!r}"
         try:
             found = pkgutil.resolve_name(name if "." in name or ":" in name else f"builtins:{name}")

@@ -22,6 +22,7 @@ from greenworker.broker.limits.quotas import (
     Booking,
     Correction,
     QuotaClaim,
+    StoreTime,
     Usage,
     Weights,
     book_all,
@@ -41,7 +42,7 @@ class QuotaRate(Rate):
 
     def __init__(self, quotas: tuple[Quota, ...]) -> None:
         super().__init__(1.0)
-        self.quotas = quotas
+        self._quotas = quotas
         self._ones: Weights = (1.0,) * len(quotas)
         self._typical = self._ones
         self._averaged = 0
@@ -51,6 +52,10 @@ class QuotaRate(Rate):
         self._estimate_rate()
 
     @property
+    def quotas(self) -> tuple[Quota, ...]:
+        return self._quotas
+
+    @property
     def memory(self) -> float:
         return max(quota.period + margin(quota) for quota in self.quotas)
 
@@ -58,7 +63,7 @@ class QuotaRate(Rate):
         return self.delay_for(now, self._ones, itertools.repeat(self._ones), waiting)
 
     def take(self, now: float, received_at: float) -> None:
-        self.take_for(now, self._ones, received_at)
+        self.take_for(self._ones, now, received_at)
 
     def delay_for(self, now: float, weights: Weights, behind: Iterable[Weights], waiting: int) -> float:
         """Like ``delay``, for a task with these weights. ``behind`` has those of the tasks that probably follow it."""
@@ -70,7 +75,7 @@ class QuotaRate(Rate):
         self._first_seen_at = now
         return delay
 
-    def take_for(self, now: float, weights: Weights, received_at: float) -> None:
+    def take_for(self, weights: Weights, now: float, received_at: float) -> None:
         """Like ``take``, after ``delay_for``."""
         self._take(now, weights, received_at)
         self._averaged = min(self._averaged + 1, AVERAGED)
@@ -143,6 +148,7 @@ class Grant(NamedTuple):
     booked_at: float
     due: float
     lapses_at: float
+    store_time: StoreTime
 
 
 class SharedQuotas(QuotaRate):
@@ -169,6 +175,8 @@ class SharedQuotas(QuotaRate):
         self._on_granted = on_granted
         self._owner = os.urandom(8).hex()
         self._tolerated_delay = min(map(margin, quotas)) / 4
+        # The store must hear of a late start before it books those that come a period later.
+        self._usable_for = min(HORIZON, min(quota.period for quota in quotas) / 5)
         self._grants: list[Grant] = []  # the earliest first; only ``delay`` and ``take`` use it
         self._new_grants: deque[Grant] = deque()  # from the loop to those
         self._corrections: deque[Correction] = deque()  # from those to the thread of LimitClient
@@ -194,9 +202,9 @@ class SharedQuotas(QuotaRate):
         assert grant is not None
         self._grants.remove(grant)
         self._taken += 1
-        late_by = now - grant.due
-        if late_by > self._tolerated_delay:
-            self._correct_soon(Correction(weights, grant.booked_at, grant.booked_at + late_by))
+        started_at = grant.store_time.at_most(now)
+        if started_at > grant.booked_at + self._tolerated_delay:
+            self._correct_soon(Correction(weights, grant.booked_at, started_at))
 
     def _grant_for(self, weights: Weights) -> Grant | None:
         return next((grant for grant in self._grants if grant.weights == weights), None)
@@ -236,13 +244,12 @@ class SharedQuotas(QuotaRate):
 
     def _ask(self, wanted: Sequence[Weights]) -> None:
         booking = None
-        offset = 0.0
+        store_time = None
         try:
-            store_now = self._client.store.read_clock()
-            offset = self._clock.monotonic() - store_now
-            booking = self._book(wanted, store_now)
+            store_time = StoreTime.read(self._client.store, self._clock)
+            booking = self._book(wanted, store_time.now)
         finally:
-            self._call_soon(functools.partial(self._on_reply, wanted, booking, offset))
+            self._call_soon(functools.partial(self._on_reply, wanted, booking, store_time))
 
     def _book(self, wanted: Sequence[Weights], store_now: float) -> Booking | None:
         corrections = [self._corrections.popleft() for _ in range(len(self._corrections))]
@@ -258,15 +265,14 @@ class SharedQuotas(QuotaRate):
 
     # --- in the loop ------------------------------------------------------------------------------------------------
 
-    def _on_reply(self, wanted: Sequence[Weights], booking: Booking | None, offset: float) -> None:
-        """``offset`` converts the store's times to monotonic ones."""
+    def _on_reply(self, wanted: Sequence[Weights], booking: Booking | None, store_time: StoreTime | None) -> None:
         now = self._clock.monotonic()
         pause = RETRY_DELAY
-        if booking is not None:
+        if booking is not None and store_time is not None:
             for weights, booked_at in zip(wanted, booking.starts, strict=False):
-                due = booked_at + offset
-                self._new_grants.append(Grant(weights, booked_at, due, max(due, now) + HORIZON))
-            self._full_until = booking.next_at + offset
+                due = store_time.reached_at(booked_at)
+                self._new_grants.append(Grant(weights, booked_at, due, max(due, now) + self._usable_for, store_time))
+            self._full_until = store_time.reached_at(booking.next_at)
             pause = 0.0
             if len(booking.starts) < len(wanted):
                 pause = min(max(POLL_INTERVAL, self._full_until - now - HORIZON), MAX_PAUSE)

@@ -19,17 +19,18 @@ import math
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Protocol
 
+from greenworker.base.clock import Clock
 from greenworker.base.records import record
 from greenworker.broker.limits.notation import Quota, spreading
 from greenworker.broker.limits.store import HORIZON, BurstSwap, LimitStore
 
 SLICES = 100  # per period. The starts of one slice are counted together, so a Usage stays small at any rate
 # A service counts a call when it arrives, which is a varying time after the task's start. So starts are counted for
-# this share of the period longer, within these seconds.
-MARGIN_SHARE = 0.02
-MIN_MARGIN = 0.05
-MAX_MARGIN = 2.0
+# this share of the period longer, up to these seconds.
+MARGIN_SHARE = 0.05
+MAX_MARGIN = 1.0
 # The share of a quota by which weights may run ahead of an even pace. Without it, the time that a heavy task has waited
 # for room would be lost.
 LEAD_SHARE = 0.1
@@ -50,6 +51,30 @@ class Correction:
 
 
 @record
+class StoreTime:
+    """The store's clock showed ``now`` at some moment between two monotonic times. A busy worker has them far apart."""
+
+    now: float
+    asked_at: float
+    answered_at: float
+
+    @classmethod
+    def read(cls, store: LimitStore, clock: Clock) -> StoreTime:
+        """Ask the store. Raises LimitStoreError."""
+        asked_at = clock.monotonic()
+        now = store.read_clock()
+        return cls(now, asked_at, clock.monotonic())
+
+    def reached_at(self, store_time: float) -> float:
+        """Return a monotonic time at which the store's clock has certainly reached ``store_time``."""
+        return self.answered_at + store_time - self.now
+
+    def at_most(self, monotonic: float) -> float:
+        """Return the latest time that the store's clock can show at a monotonic time."""
+        return self.now + monotonic - self.asked_at
+
+
+@record
 class QuotaClaim:
     """``owner`` asks for a start for each of ``wanted``, in that order, from the limit ``name``."""
 
@@ -59,6 +84,19 @@ class QuotaClaim:
     owner: str
     wanted: Sequence[Weights]
     corrections: Sequence[Correction] = ()
+
+    def apply(self, usage: Usage, now: float) -> Booking:
+        """See Usage.book."""
+        return usage.book(self, now)
+
+
+class UsageClaim(Protocol):
+    """A change to the Usage of the limit ``name``. It is applied again if another worker was quicker."""
+
+    @property
+    def name(self) -> str: ...
+
+    def apply(self, usage: Usage, now: float) -> Booking: ...
 
 
 @record
@@ -75,10 +113,12 @@ class Usage:
 
     ``counted`` has the sums of weights, by the millisecond at which they stop counting. ``ahead`` has a time, and the
     weight by which the starts were ahead of an even pace then. Neither depends on a quota's count, which may change.
+    Only a key has ``awaited``, the weights of a task that did not fit: see execution/scheduling/gates/key_quotas.py.
     """
 
     counted: dict[str, dict[int, float]] = field(default_factory=dict)
     ahead: dict[str, tuple[float, float]] = field(default_factory=dict)
+    awaited: dict[str, float] = field(default_factory=dict)
     turn_of: str = ""
     turn_until: float = 0.0
     next_turn_of: str = ""
@@ -90,13 +130,14 @@ class Usage:
             return cls()
         stored = json.loads(text)
         counted = {label: dict(sums) for label, sums in stored["counted"].items()}
-        return cls(counted, stored["ahead"], *stored["turn"])
+        return cls(counted, stored["ahead"], stored["awaited"], *stored["turn"])
 
     def dump(self) -> str:
         """Return a text that is unique, or two workers that book the same start would both find theirs stored."""
         stored = {
             "counted": {label: list(sums.items()) for label, sums in self.counted.items() if sums},
             "ahead": self.ahead,
+            "awaited": self.awaited,
             "turn": [self.turn_of, self.turn_until, self.next_turn_of],
             "write": os.urandom(8).hex(),
         }
@@ -206,7 +247,7 @@ class Usage:
 
 def margin(quota: Quota) -> float:
     """Return the seconds for which a start is counted beyond the period."""
-    return min(max(MIN_MARGIN, quota.period * MARGIN_SHARE), MAX_MARGIN)
+    return min(quota.period * MARGIN_SHARE, MAX_MARGIN)
 
 
 def _counted_until(quota: Quota, at: float) -> int:
@@ -215,8 +256,8 @@ def _counted_until(quota: Quota, at: float) -> int:
     return math.ceil((end_of_slice + quota.period + margin(quota)) * 1_000)
 
 
-def book_all(store: LimitStore, claims: Sequence[QuotaClaim], now: float) -> list[Booking | None]:
-    """Book the starts of each claim, in order. ``now`` is from ``store.read_clock``. Raises LimitStoreError.
+def book_all(store: LimitStore, claims: Sequence[UsageClaim], now: float) -> list[Booking | None]:
+    """Book the starts of each claim, in order. ``now`` is the store's time. Raises LimitStoreError.
 
     A claim gets None, and has no effect, if other workers were quicker at every attempt.
     """
@@ -233,7 +274,7 @@ def book_all(store: LimitStore, claims: Sequence[QuotaClaim], now: float) -> lis
         for name, text in texts.items():
             usage = Usage.of(text)
             for number in numbers[name]:
-                tried[number] = usage.book(claims[number], now)
+                tried[number] = claims[number].apply(usage, now)
             ttl = max(0.0, usage.needed_until - now) + TURN_TIMEOUT
             swaps.append(BurstSwap(f"quota:{name}", text, usage.dump(), ttl))
         for name, swap, stored in zip(list(texts), swaps, store.swap_bursts(swaps), strict=True):

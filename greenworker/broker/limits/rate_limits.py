@@ -2,7 +2,7 @@
 
 The scheduler never blocks on the shared store. It reserves the starts for the next half second
 (broker/limits/store.py), and requests more while it uses them. So a backlog drains at the full rate, however many
-workers share it.
+workers share it. Lists of rates, and rates with weights, are in broker/limits/quota_rates.py.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from greenworker.base.clock import Clock
 from greenworker.broker.limits.client import LimitClient
-from greenworker.broker.limits.notation import parse_rate
+from greenworker.broker.limits.notation import Quota
 from greenworker.broker.limits.store import HORIZON, Starts, StartsClaim
 
 POLL_INTERVAL = HORIZON / 5  # seconds between calls to the store while requests are waiting
@@ -23,77 +23,6 @@ RETRY_DELAY = 1.0  # the same, after a failed call
 CATCH_UP = 0.2  # seconds by which starts may be late, as in a busy event loop, without lowering the rate
 LATE_SHARE = 0.1  # of the interval, for which a start of a slow cluster-wide rate can still be taken
 ROUNDING = 1e-6  # seconds
-
-
-class RateLimits:
-    """The rate limits of all tasks. The loop writes ``by_task``, and it is read for every message."""
-
-    def __init__(
-        self,
-        make_shared: Callable[[str, float], SharedRate] | None = None,
-        live_nodes: Callable[[], int] = lambda: 1,
-        processes: int = 1,
-    ) -> None:
-        """``make_shared`` creates a task's cluster-wide rate.
-
-        Without it, such a rate is divided evenly among ``live_nodes``. Every other rate is divided among ``processes``.
-        """
-        self.by_task: dict[str, Rate] = {}
-        self._make_shared = make_shared
-        self._live_nodes = live_nodes
-        self._processes = processes
-        self._shared: set[str] = set()  # tasks with a cluster-wide rate
-        self._configured: dict[str, tuple[float | None, str, int]] = {}  # task -> starts per second, budget, burst
-        self._budgets: dict[str, Rate] = {}  # the limits that several tasks have together
-
-    def configure(self, task_name: str, rate: str | float | None, budget: str, burst: int) -> None:
-        """While this task has ``rate``, give it one limit with the others of ``budget``. Call this before ``limit``."""
-        if budget or burst > 1:
-            self._configured[task_name] = parse_rate(rate), budget, burst
-
-    def share(self, task_name: str) -> None:
-        """Make this task's rate limit cluster-wide, whatever its value. Call this before ``limit``."""
-        self._shared.add(task_name)
-
-    def is_shared(self, task_name: str) -> bool:
-        """Return whether this task has a cluster-wide rate limit."""
-        return task_name in self._shared and task_name in self.by_task
-
-    def limit(self, task_name: str, rate: str | float | None) -> None:
-        """Set a task's rate limit, or remove it with None. Raises ValueError for an invalid rate."""
-        starts = parse_rate(rate)
-        if starts is None:
-            self.by_task.pop(task_name, None)
-            return
-        limit = self.by_task.get(task_name)
-        configured, budget, _ = self._configured.get(task_name, (None, "", 1))
-        if budget and starts == configured:
-            if budget not in self._budgets:
-                self._budgets[budget] = self._make(task_name, starts, f"[{budget}]")
-            self.by_task[task_name] = self._budgets[budget]
-        elif isinstance(limit, SharedRate) and limit is not self._budgets.get(budget):
-            limit.change(starts)
-        elif limit is None or limit.rate != starts:  # a reconnect must not grant an extra start
-            self.by_task[task_name] = self._make(task_name, starts, task_name)
-
-    def forget_parked(self) -> None:
-        """Forget the starts planned for parked tasks, which may have been deleted on the broker.
-
-        Tasks parked from now on do not wait behind them.
-        """
-        for limit in self.by_task.values():
-            limit.forget_parked()
-
-    def _make(self, task_name: str, starts: float, stored_name: str) -> Rate:
-        limit: Rate
-        if task_name not in self._shared:
-            limit = TokenBucket(starts, lambda: self._processes)
-        elif self._make_shared is None:
-            limit = TokenBucket(starts, self._live_nodes)
-        else:
-            limit = self._make_shared(stored_name, starts)
-        _, _, limit.burst = self._configured.get(task_name, (None, "", 1))
-        return limit
 
 
 class Rate:
@@ -106,6 +35,11 @@ class Rate:
         self.rate = rate
         self.burst = 1
         self._next_parked = 0.0
+
+    @property
+    def quotas(self) -> tuple[Quota, ...]:
+        """The rates that it enforces."""
+        return (Quota(self.rate, 1.0),)
 
     @property
     def interval(self) -> float:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from greenworker.app.app import App
-from greenworker.app.limits import LimitOptions, limit_sections, limits_of
+from greenworker.app.limits import LimitOptions, limit_layers, limits_of
 from greenworker.app.task_keys import label_of, named_keys, value_text
 from greenworker.base.clock import Clock
 from greenworker.broker.publisher import Outgoing
@@ -86,7 +86,7 @@ class KeyCounts(Middleware):
 def _key_rates(limits: LimitOptions) -> Iterator[tuple[str, tuple[float, bool]]]:
     """Yield the items of NodeReport.key_rates. A rate also holds up the tasks that ``fair`` has parked by its key."""
     for limit in limits.keyed:
-        if limit.rate is None:
+        if limit.rate is None or limit.quotas:  # how fast those let a backlog go depends on its weights
             continue
         yield limit.name, (limit.rate, limit.shared_rate)
         if limits.fair is not None and limits.fair.key.name == limit.key.name:
@@ -105,12 +105,12 @@ def _merge_closest(batches: list[ParkedBatch], now: float) -> None:
 
 
 class KeysInLog(Middleware):
-    """Gives the JSON formatter the keys of the tasks whose section has ``log_keys``."""
+    """Gives the JSON formatter the keys of the tasks that have ``log_keys``."""
 
     runs_in_child = True
 
     def __init__(self, app: App) -> None:
-        logged = [task for task in app.tasks.values() if limit_sections(app.settings, task.name).get("log_keys")]
+        logged = [task for task in app.tasks.values() if limit_layers(task).get("log_keys")]
         self._keys = {task.name: named_keys(task) for task in logged}
         self._current: dict[str, Mapping[str, str]] = {}  # by task id, like the next
         self._ended: OrderedDict[str, Mapping[str, str]] = OrderedDict()
