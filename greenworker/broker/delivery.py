@@ -7,7 +7,7 @@ outcome (from a task that outlived its time limit) can never ack a message twice
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
@@ -93,6 +93,7 @@ class Delivery:
 
     ``fetched_from`` is the side queue of ``queue`` that the message came from, if any. It is requeued there too.
     ``held_for`` is the queue to which the broker has refused to move it, so that it has waited in this worker instead.
+    ``on_settled`` is called, in any thread, once the settlement is in the outbox. It must not block.
     """
 
     tag: int | str
@@ -105,6 +106,7 @@ class Delivery:
     settled: Settlement | None = field(default=None)  # set by settle()
     fetched_from: str = ""
     held_for: str = ""
+    on_settled: Callable[[], None] | None = None
 
     @property
     def envelope(self) -> Envelope:
@@ -131,6 +133,8 @@ class Delivery:
             return False
         self.settled = settlement
         self.channel.settle(self, settlement)
+        if self.on_settled is not None:
+            self.on_settled()
         return True
 
     def ack(self) -> bool:

@@ -13,6 +13,7 @@ from typing import Protocol
 
 from greenworker.base.records import record
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec
+from greenworker.broker.limits.store import SideQueue
 from greenworker.errors import PublishError
 
 
@@ -25,6 +26,8 @@ class Outgoing:
     If ``queue`` is set, it is declared before the first message is sent to it. If ``exchange_type`` is set, so is the
     exchange. (On Redis, "fanout" makes the message a broadcast, which only reaches current listeners.) ``fallback``
     builds the message that the replacer publishes if the broker will never accept this one.
+
+    The last two fields are for the side queues of ``ordered``. The sender must mark ``side``, which is its ``queue``.
     """
 
     envelope: Envelope
@@ -36,6 +39,8 @@ class Outgoing:
     exchange_type: str = ""
     fallback: Callable[[], Outgoing] | None = None
     needs_sent_event: bool = True  # False if Celery's client has built it, which sends that event itself
+    side: SideQueue | None = None
+    is_first: bool = False  # whether it goes to the front of its queue; requires Driver.can_release, and no delay
 
     def later(self, seconds: float) -> Outgoing:
         """Return this message for publishing ``seconds`` from now.

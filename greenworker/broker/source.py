@@ -151,6 +151,14 @@ class Source(Protocol):
         queue. They have ``queue`` as their ``fetched_from``.
         """
 
+    def fetch_heads(self, origins: Mapping[str, str]) -> Collection[str]:
+        """Like ``fetch``, for the first message of each of these side queues, which are mapped to their origins.
+
+        A queue gives none while any consumer has not settled its last one. A message that is requeued, for whatever
+        reason, is its first again. Return the queues that have given one.
+        """
+        return ()  # without Driver.can_release, ``ordered`` is refused
+
     def discard(self, queue: QueueSpec) -> bool:
         """Delete a queue that is not consumed and was just found empty, if it still is. Return whether it is gone."""
 

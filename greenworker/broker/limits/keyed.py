@@ -9,7 +9,7 @@ from typing import Any
 from greenworker.base.records import record
 from greenworker.broker.limits.breaker import BreakerRule
 from greenworker.broker.limits.notation import LimitKey
-from greenworker.broker.limits.store import HORIZON, SideQueue
+from greenworker.broker.limits.store import HORIZON, ORDERED_KEY, SideQueue
 
 UNLIMITED = 1_000_000_000  # permits
 MAX_BATCH = 100  # messages of one key that a worker fetches ahead of their start
@@ -21,6 +21,7 @@ class KeyedLimit:
     """``budget`` is the task's name, or the section's pattern if its tasks are ``pooled``.
 
     ``count`` is ``max_running``, and ``rate`` is in starts per second. ``shared_...`` is True for the scope "cluster".
+    If it ``is_ordered``, all its messages pass through its side queues: see execution/scheduling/gates/ordered.
     """
 
     budget: str
@@ -32,6 +33,7 @@ class KeyedLimit:
     burst: int = 1
     shared_rate: bool = False
     breaker: BreakerRule | None = None
+    is_ordered: bool = False
 
     @property
     def is_timed(self) -> bool:
@@ -51,6 +53,8 @@ class KeyedLimit:
     @property
     def name(self) -> str:
         """What its side queues have as their ``task``. A timed one must not be taken for ``max_running``'s."""
+        if self.is_ordered:  # senders need it too, and adding a rate or a breaker must not move the messages
+            return f"{self.budget} in order {self.key.notation}"
         return f"{self.budget} {self.key.notation}" if self.is_timed else self.budget
 
     @property
@@ -62,4 +66,7 @@ class KeyedLimit:
     def side(self, queue: str, args: Sequence[Any], kwargs: Mapping[str, Any], headers: Mapping[str, Any]) -> SideQueue:
         """Return the side queue for a call from ``queue``. Raises EncodeError."""
         name = self.name
-        return SideQueue(queue, name, self.key.of(name, args, kwargs, headers))
+        key = self.key.of(name, args, kwargs, headers)
+        if self.is_ordered:
+            key += ORDERED_KEY
+        return SideQueue(queue, name, key)

@@ -38,6 +38,7 @@ SIDE_QUEUE_PAGE_SIZE = 1_000  # side queues per reply
 HORIZON = 0.5  # the maximum seconds ahead for which starts are reserved
 MAX_BREAKERS = 10_000  # open ones that are listed
 RATE_KEY = "rate-"  # begins the key of the side queue of a cluster-wide rate, whose messages need no permit
+ORDERED_KEY = "-ordered"  # ends the key of a side queue of ``ordered``
 NO_MARK = ""  # the mark of an unlisted side queue
 WAITING, TAKEN, RUNNING = "waits", "taken", "runs"  # the states of a TaskLocation
 MAX_REMEMBERED = 50_000  # revoked tasks, and purged queues, that a store remembers; the oldest are dropped
@@ -75,6 +76,11 @@ class SideQueue:
 def is_rate_queue(name: str) -> bool:
     """Return whether the side queue with this name is that of a cluster-wide rate."""
     return name.rpartition(".")[2].startswith(RATE_KEY)
+
+
+def is_ordered_queue(name: str) -> bool:
+    """Return whether this is a side queue of ``ordered``: see Source.fetch_heads."""
+    return name.endswith(ORDERED_KEY) and ".side." in name
 
 
 def paused_queue(origin: str, pattern: str) -> SideQueue:
@@ -261,12 +267,15 @@ class LimitStoreOptions:
 
     ``broker`` returns the identity of the broker that these limits belong to, if the store is on a different server and
     so may serve several brokers. It is called on first use of the store, and may raise BrokerError.
+
+    A sender's store ``joins_transactions``: on PostgreSQL, it marks side queues in the transaction of their messages.
     """
 
     create: bool = False
     synchronous: str = "normal"
     file_group: str | None = None
     broker: Callable[[], str] | None = None
+    joins_transactions: bool = False
 
 
 def next_starts(free: float | None, now: float, interval: float, wanted: int, burst: int = 1) -> tuple[float, Starts]:

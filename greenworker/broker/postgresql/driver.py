@@ -120,7 +120,7 @@ class PostgresDriver(SqlDriver):
     def limit_store(self, options: LimitStoreOptions) -> LimitStore:
         from greenworker.broker.postgresql.limits import PostgresLimits, Scope
 
-        return PostgresLimits(self.database(LimitStoreError), Scope(options.broker))
+        return PostgresLimits(self.database(LimitStoreError), Scope(options.broker), joins=options.joins_transactions)
 
     def history_store(self, options: LimitStoreOptions) -> HistoryStore:
         from greenworker.broker.postgresql.history import PostgresHistory

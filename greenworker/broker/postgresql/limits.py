@@ -1,11 +1,15 @@
 """The limit store on PostgreSQL. sql/1-limits.sql has the rules.
 
 Callers need holders and side queues back in full. If one is stored as a digest, the table of states has its text.
+
+A mark in a caller's transaction must lock nothing that others need, and counts from the commit. So it is a *pending*
+row of its own, with the mark 0 and a random suffix. Whoever reads the list next turns it into an ordinary mark.
 """
 
 from __future__ import annotations
 
 import json
+import secrets
 import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -27,13 +31,22 @@ from greenworker.broker.limits.store import (
 )
 from greenworker.broker.postgresql.long_names import DIGEST_PREFIX, index_key, paired_key
 from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.transactions import joined
 from greenworker.broker.postgresql.values import TextArray
 from greenworker.errors import BrokerError, LimitBrokerError
 
 _SIDE_QUEUES = """
     SELECT entry, greenworker.unix_time() - mark / 1e6::float8 FROM greenworker.side_queues
-    WHERE mark >= ((greenworker.unix_time() - $1) * 1e6)::bigint AND starts_with(entry, $2)
+    WHERE (mark >= ((greenworker.unix_time() - $1) * 1e6)::bigint OR mark = 0) AND starts_with(entry, $2)
     ORDER BY mark, entry LIMIT $3 OFFSET $4"""
+_ADD_PENDING = "INSERT INTO greenworker.side_queues SELECT unnest($1::text[]), 0"
+_MARK_PENDING = """
+    WITH pending AS (
+        DELETE FROM greenworker.side_queues WHERE ctid = ANY (ARRAY(
+            SELECT ctid FROM greenworker.side_queues WHERE mark = 0 FOR UPDATE SKIP LOCKED
+        )) RETURNING rtrim(entry, '0123456789') AS entry
+    )
+    SELECT greenworker.mark(ARRAY(TABLE pending))"""
 # The schema's function would free a counter that is too far ahead, so pull it back first, as ``next_starts`` does. The
 # condition makes the function wait for that. It has no effect on the result.
 _RESERVE_STARTS = """
@@ -75,8 +88,10 @@ class Scope:
 class PostgresLimits:
     """Implements LimitStore (broker/limits/store.py). ``database`` must raise LimitStoreError."""
 
-    def __init__(self, database: Database, scope: Scope) -> None:
+    def __init__(self, database: Database, scope: Scope, *, joins: bool = False) -> None:
+        """For ``joins``, see LimitStoreOptions.joins_transactions."""
         self._database = database
+        self._joins = joins
         self._scope = scope
 
     def start(self) -> None:
@@ -135,10 +150,18 @@ class PostgresLimits:
         self._database.call("SELECT greenworker.record_removals($1, $2, $3)", kind, names, MAX_REMEMBERED)
 
     def mark_side_queue(self, *sides: SideQueue) -> None:
-        self._database.call("SELECT greenworker.mark($1)", TextArray(self._entry(side.entry) for side in sides))
+        entries = [self._entry(side.entry) for side in sides]
+        if self._joins and (transaction := joined(self._database)):
+            transaction.call(_ADD_PENDING, TextArray(f"{entry}{secrets.randbits(80)}" for entry in entries))
+        else:
+            self._database.call("SELECT greenworker.mark($1)", TextArray(entries))
 
     def side_queues(self, within: float, skip: int = 0) -> list[SideQueue]:
-        rows = self._database.call(_SIDE_QUEUES, within, self._scoped("["), SIDE_QUEUE_PAGE_SIZE, skip)
+        page = within, self._scoped("["), SIDE_QUEUE_PAGE_SIZE, skip
+        rows = self._database.call(_SIDE_QUEUES, *page)
+        if not skip and any(map(_is_pending, (entry for entry, _ in rows))):
+            self._database.call(_MARK_PENDING)
+            rows = self._database.call(_SIDE_QUEUES, *page)
         return [self._side_queue(entry, idle) for entry, idle in rows]
 
     def forget(self, side: SideQueue, mark: str) -> bool:
@@ -187,6 +210,8 @@ class PostgresLimits:
         return self._scoped(entry)
 
     def _side_queue(self, entry: str, idle: float) -> SideQueue:
+        if _is_pending(entry):
+            return self._side_queue(entry.rstrip("0123456789"), 0.0)
         origin, task, key = json.loads(self._unscoped(entry))
         return SideQueue(self._in_full(origin), self._in_full(task), key, idle)
 
@@ -210,3 +235,7 @@ class PostgresLimits:
 
     def _unscoped(self, name: str) -> str:
         return name.removeprefix(self._scope.prefix)
+
+
+def _is_pending(entry: str) -> bool:
+    return not entry.endswith("]")

@@ -16,6 +16,7 @@ from greenworker.broker.postgresql.notifications import Watch
 from greenworker.broker.postgresql.publishing import announce
 from greenworker.broker.postgresql.server import IDENTITY, Database
 from greenworker.broker.postgresql.values import TextArray, number_array
+from greenworker.broker.sql.content import MAX_PRIORITY
 from greenworker.broker.sql.store import CLAIM_BYTES, ClaimedMessage, parse_tag
 from greenworker.errors import BrokerError
 
@@ -70,6 +71,31 @@ _CLAIM_ROWS = f"""
     )
     SELECT greenworker.message_id(id, ready_at)::text, attempt, is_text, head, body
     FROM claimed ORDER BY claimed.rank, claimed.id"""
+# A head that is locked is left alone: to skip to the next row, as other claims do, would overtake it. A head gets the
+# highest priority, so that it is first again after a requeue, even if a transaction has since committed a lower id.
+# No index has owned messages by queue. An order, with a limit that the planner cannot know, keeps it on the small
+# index of all owned ones, whatever the statistics say.
+_CLAIM_HEADS = f"""
+    WITH ours AS (
+        SELECT FROM greenworker.sessions WHERE id = $1 AND epoch = $2 AND {IDENTITY} = $3 FOR KEY SHARE
+    ), lent AS MATERIALIZED (
+        SELECT queue FROM greenworker.messages WHERE owner IS NOT NULL
+        ORDER BY owner LIMIT (SELECT 2 ^ 62)::bigint
+    ), heads AS MATERIALIZED (
+        SELECT (
+            SELECT ctid FROM greenworker.messages WHERE queue = name AND owner IS NULL AND visible_at IS NULL
+            ORDER BY rank, id LIMIT 1
+        ) AS head
+        FROM unnest($4::text[]) AS name WHERE name NOT IN (TABLE lent) AND EXISTS (TABLE ours)
+    )
+    UPDATE greenworker.messages SET owner = $1, attempt = attempt + 1, rank = -{MAX_PRIORITY}
+    WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM greenworker.messages
+        WHERE ctid = ANY (ARRAY(TABLE heads)) AND coalesce(owner, visible_at) IS NULL
+        FOR UPDATE SKIP LOCKED
+    ))
+    RETURNING array_position($4::text[], queue) - 1, greenworker.message_id(id, ready_at)::text, attempt, is_text, head,
+        body"""
 
 type Redeclare = Callable[[Sequence[str]], None]
 
@@ -170,6 +196,12 @@ class PostgresSession:
         """Claim those of these rows that are still ready. An ended session gets none, and ``run`` reports it."""
         parameters = [self.id, self._epoch, self._identity, number_array(ids), min(max_bytes, CLAIM_BYTES)]
         return [message_of(queue, row) for row in self._database.call_raw(_CLAIM_ROWS, parameters, self.timeout)]
+
+    def claim_heads(self, queues: Sequence[str]) -> list[ClaimedMessage]:
+        """Like ``claim_rows``, for the first message of each of ``queues`` that has no owned message."""
+        parameters = [self.id, self._epoch, self._identity, TextArray(queues)]
+        rows = self._database.call_raw(_CLAIM_HEADS, parameters, self.timeout)
+        return [message_of(queues[row[0]], row[1:]) for row in rows]
 
     def count_sessions(self) -> int:
         return int(self._database.value("SELECT count(*) FROM greenworker.sessions", timeout=self.timeout))

@@ -15,7 +15,7 @@ import math
 import os
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from greenworker.base.clock import backoff
 from greenworker.broker.connection import ConnectionLostError
@@ -103,6 +103,13 @@ class PostgresSource(SqlSource):
             return None
         self._deliver_all([dataclasses.replace(row, queue=origin) for row in claimed], queue.name)
         return len(claimed)
+
+    def fetch_heads(self, origins: Mapping[str, str]) -> Collection[str]:
+        claimed: list[ClaimedMessage] = []
+        if not (self._stopped or self.unavailable):
+            with self._surviving_outages():
+                claimed = self._session.claim_heads(list(origins))
+        return self._deliver_heads(claimed, origins)
 
     def search(self, search: Search) -> SearchResult | None:
         result = None

@@ -4,6 +4,7 @@ greenworker's keys all start with ``greenworker:``. The main ones are:
 
 * ``sessions``, a sorted set: consumer session -> expiry of its lease (milliseconds, by Redis' clock)
 * ``failed``, ``failed:ID`` and two more: the tasks that have failed (failed_tasks.py)
+* ``heads``, a hash: side queue of ``ordered`` -> tag of the last message that was taken from it
 * ``held:SESSION``, a sorted set: tag of each unsettled message of the session -> its sequence number
 * ``idle:QUEUE``, a sorted set: session that waits for a message -> since when (consumer/line.py)
 * ``parked``, a sorted set of messages that are delayed on the broker: list key, NUL, message -> due time (milliseconds)
@@ -31,6 +32,7 @@ UNACKED_INDEX = "unacked_index"  # a sorted set: tag -> time of delivery (second
 OWN_PREFIX = "greenworker:"
 SESSIONS = f"{OWN_PREFIX}sessions"
 PARKED = f"{OWN_PREFIX}parked"
+HEADS = f"{OWN_PREFIX}heads"
 SWEEPER = f"{OWN_PREFIX}sweeper"
 HELD_PREFIX = f"{OWN_PREFIX}held:"
 WAKEUP_PREFIX = f"{OWN_PREFIX}wakeup:"  # followed by a session: its pub/sub channel

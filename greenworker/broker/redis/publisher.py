@@ -32,6 +32,7 @@ from greenworker.broker.batcher import PublishBatcher
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError, open_first
 from greenworker.broker.connection_pool import BlockedState, ConnectionPool, not_confirmed, not_published
 from greenworker.broker.delivery import Delivery, Settlement
+from greenworker.broker.limits.store import is_ordered_queue
 from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement
 from greenworker.broker.redis.connection import (
     CONNECTION_ERRORS,
@@ -55,6 +56,7 @@ from greenworker.protocol.waiting import WAITING_SINCE
 logger = logging.getLogger(__name__)
 
 MOVED = b"+"  # see scripts.PUBLISH
+FIRST = -1  # in place of a delay: likewise
 CHUNK = 500  # messages per script call
 RETRY_DELAY, RETRY_DELAY_MAX = 0.1, 2.0
 MIN_ATTEMPT_TIMEOUT = 0.1  # seconds that an attempt gets even if the deadline has passed
@@ -299,12 +301,13 @@ def _only_moves(replacement: Replacement) -> bool:
     """Return whether the message only moves to another queue, so that the script can reuse its text in Redis.
 
     A redelivered message must lose its redelivery flag, so it is encoded again. So is a retry that has the
-    WAITING_SINCE of its earlier attempt, because the script can only add a header.
+    WAITING_SINCE of its earlier attempt, because the script can only add a header. So is one for a side queue of
+    ``ordered``, which loses its priority.
     """
     delivery, outgoing = replacement.delivery, replacement.outgoing
     if not replacement.moves or not isinstance(delivery.channel, RedisSource):
         return False
-    if delivery.redelivered or delivery.settled or outgoing.exchange:
+    if delivery.redelivered or delivery.settled or outgoing.exchange or is_ordered_queue(outgoing.routing_key):
         return False
     headers = outgoing.envelope.headers
     if not headers.get("retries"):
@@ -349,7 +352,8 @@ def _send(producer: _Producer, batch: _Batch, timeout: float) -> list[bool]:
             broadcasts.append(("PUBLISH", channel, entry.text))
         lists += targets
         held, tag = _replaced(entry)
-        arguments += [held, tag, int(message.delay * 1000), list_ttl(message), entry.text, len(targets)]
+        delay = FIRST if message.is_first else max(0, int(message.delay * 1000))
+        arguments += [held, tag, delay, list_ttl(message), entry.text, len(targets)]
     keys = [batch.receipt, PARKED, UNACKED, UNACKED_INDEX, *lists]
     expires = math.ceil(max(0.0, batch.deadline - time.monotonic())) + RECEIPT_TTL
     clean_up: list[Command] = [] if producer.confirmed_receipt is None else [("DEL", producer.confirmed_receipt)]

@@ -314,6 +314,42 @@ return {taken, credit, problem, left and now or 0}
 """
 )
 
+# The next two are for a side queue of ``ordered``. Its head is lent for exactly as long as its tag is in unacked.
+_IS_LENT = """
+local function is_lent(unacked, heads, queue)
+  local tag = redis.call('HGET', heads, queue)
+  return tag and redis.call('HEXISTS', unacked, tag) == 1
+end
+"""
+
+# KEYS: sessions, held, unacked, unacked_index, heads, the queue's list.
+# ARGV: session, prefix of its tags, number of the tag, the suffix of the queue's entries in unacked, the queue.
+# Takes the first message, unless the one before it is unsettled. Returns it like TAKE.
+TAKE_HEAD = Script(
+    _CLOCK
+    + _CHECK_SESSION
+    + _HOLD
+    + _IS_LENT
+    + """
+if is_lent(KEYS[3], KEYS[5], ARGV[5]) then return {} end
+redis.call('HDEL', KEYS[5], ARGV[5])
+if redis.call('LLEN', KEYS[6]) == 0 then return {} end
+redis.call('HSET', KEYS[5], ARGV[5], ARGV[2] .. ARGV[3])
+note(redis.call('RPOP', KEYS[6]), KEYS[6], 0, ARGV[4])
+return hold() or taken
+"""
+)
+
+# KEYS: unacked, heads, the queue's list. ARGV: the queue. Returns 1 if it has no message, not even a lent one.
+DISCARD_ORDERED = Script(
+    _IS_LENT
+    + """
+if is_lent(KEYS[1], KEYS[2], ARGV[1]) or redis.call('EXISTS', KEYS[3]) == 1 then return 0 end
+redis.call('HDEL', KEYS[2], ARGV[1])
+return 1
+"""
+)
+
 # Takes messages by their task names, from anywhere in a part of a queue: see broker/search.
 # KEYS: sessions, held, unacked, unacked_index, the key that exists during a pause, then the lists of the queue.
 # ARGV: session, prefix of its tags, number of the first tag, maximum number of messages, the byte count at which to
@@ -538,8 +574,8 @@ return {restored, problem}
 
 # KEYS: published, parked, unacked, unacked_index, then the target lists of each message in turn.
 # ARGV: TTL of published (s); whether it only parks deliveries (1); then for each message: held key and tag of the
-# delivery that it replaces ('': none); how long to park it (ms); TTL of its lists (ms, 0: none); its text, or else
-# '+' and any JSON to insert into the headers of the replaced delivery's text; its number of lists.
+# delivery that it replaces ('': none); how long to park it (ms, -1: put it first); TTL of its lists (ms, 0: none); its
+# text, or else '+' and any JSON to insert into the headers of the replaced delivery's text; its number of lists.
 # Publishes all messages and returns one digit for each: 1, or 0 if it was skipped because the delivery it replaces is
 # no longer ours. Idempotent: the result is stored in published, and a repeated call only returns it. Publishes nothing
 # if any target key is not a list.
@@ -559,7 +595,7 @@ redis.call('SET', KEYS[1], '', 'EX', ARGV[1])
 local result, list = '', 5
 local function put(key, message, delay, expires)
   if delay > 0 then return redis.call('ZADD', KEYS[2], now + delay, key .. '\\0' .. message) end
-  redis.call('LPUSH', key, message)
+  redis.call(delay == -1 and 'RPUSH' or 'LPUSH', key, message)
   if expires > 0 then redis.call('PEXPIRE', key, expires) end
 end
 for index = 3, #ARGV, 6 do

@@ -21,6 +21,9 @@ MAX_PRIORITY = 255
 def publication_of(message: Outgoing) -> Publication:
     """Encode a message. Raise EncodeError if its headers or properties are not JSON-serializable."""
     envelope = message.envelope
+    priority = priority_of(envelope.properties)
+    if message.is_first:
+        priority = MAX_PRIORITY
     return Publication(
         pack_envelope(envelope, message.exchange, message.routing_key),
         envelope.body,
@@ -29,7 +32,7 @@ def publication_of(message: Outgoing) -> Publication:
         message.queue,
         message.exchange_type,
         message.mandatory,
-        priority_of(envelope.properties),
+        priority,
         message.delay,
         time_to_live_of(envelope.properties),
     )

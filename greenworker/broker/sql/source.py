@@ -7,11 +7,12 @@ This module keeps the outbox and the counts. Each database's subclass has the tr
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from greenworker.broker.connection import ConnectionLostError
@@ -347,6 +348,12 @@ class SqlSource(Source):
     def _deliver_all(self, rows: Sequence[ClaimedMessage], fetched_from: str = "") -> None:
         for row in rows:
             self._deliver(row, fetched_from)
+
+    def _deliver_heads(self, rows: Sequence[ClaimedMessage], origins: Mapping[str, str]) -> Collection[str]:
+        """Complete ``fetch_heads``."""
+        for row in rows:
+            self._deliver_all([dataclasses.replace(row, queue=origins[row.queue])], row.queue)
+        return {row.queue for row in rows}
 
     def _deliver(self, row: ClaimedMessage, fetched_from: str) -> None:
         tag = row.tag

@@ -9,7 +9,7 @@ import dataclasses
 import sqlite3
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
@@ -86,6 +86,14 @@ class SqliteSource(SqlSource):
             claimed = self._store.claim(tx, queue.name, self._maintenance.session.id, count)
         self._deliver_all([dataclasses.replace(row, queue=origin) for row in claimed], queue.name)
         return len(claimed)
+
+    def fetch_heads(self, origins: Mapping[str, str]) -> Collection[str]:
+        if self._stopped:
+            return ()
+        with as_connection_loss(), self._store.transaction() as tx:
+            self._maintenance.renew_if_due(tx)
+            claimed = self._store.claim_heads(tx, origins, self._maintenance.session.id)
+        return self._deliver_heads(claimed, origins)
 
     def discard(self, queue: QueueSpec) -> bool:
         with as_connection_loss(), self._store.transaction() as tx:

@@ -358,6 +358,12 @@ class QueueStore(Database):
         """Lease up to ``limit`` ready messages to ``session``, by priority and then age. Stop after ``max_bytes``."""
         return self._lease(tx, session, list(self._next(tx, queue, limit, min(max_bytes, CLAIM_BYTES))))
 
+    def claim_heads(self, tx: Transaction, queues: Iterable[str], session: int) -> list[ClaimedMessage]:
+        """Lease the first message of each of ``queues`` that has no leased message."""
+        lent = {queue for (queue,) in tx.execute(f"SELECT DISTINCT queue FROM {OWNED}")}
+        heads = [row for queue in queues if queue not in lent for row in self._next(tx, queue, 1, CLAIM_BYTES)]
+        return self._lease(tx, session, heads)
+
     def read_names(self, queue: str, start: int, limit: int) -> list[tuple[int, bytes]]:
         """Return the id and the task name (see sql/source.stored_name) of the ready messages after ``start``."""
         return self.read(

@@ -22,6 +22,7 @@ from uuid import uuid4
 from greenworker.base.records import record
 from greenworker.broker.redis.keys import (
     DEFAULT_LAYOUT,
+    HEADS,
     PARKED,
     SESSIONS,
     TAG_PREFIX,
@@ -32,6 +33,7 @@ from greenworker.broker.redis.keys import (
     held_key,
     line_key,
     popped_key,
+    queue_key,
     queue_keys,
     searched_key,
     tag_of,
@@ -41,6 +43,7 @@ from greenworker.broker.redis.scripts import (
     ACK,
     ADOPT,
     BEGIN,
+    DISCARD_ORDERED,
     END,
     JOIN,
     LEAVE,
@@ -48,6 +51,7 @@ from greenworker.broker.redis.scripts import (
     RENEW,
     SEARCH,
     TAKE,
+    TAKE_HEAD,
     TOUCH,
     ScriptCall,
 )
@@ -234,6 +238,18 @@ class RedisSession:
             self.layout.prefix + WAKEUP_PREFIX,
         )
         return TakeCall(call, self.id, first, wanted, capacity, capacity_bytes)
+
+    def take_head(self, queue: str) -> TakeCall:
+        """Return the call of scripts.TAKE_HEAD."""
+        first = self._number
+        self._number += 1
+        keys = [SESSIONS, self.held, UNACKED, UNACKED_INDEX, HEADS, queue_key(queue, 0, self.layout)]
+        call = TAKE_HEAD(keys, self.id, f"{TAG_PREFIX}{self.id}:", first, entry_end(queue), queue)
+        return TakeCall(call, self.id, first, [QueueQuota(queue, 1)], 1, sys.maxsize)
+
+    def discard_ordered(self, queue: str) -> ScriptCall:
+        """Return the call of scripts.DISCARD_ORDERED."""
+        return DISCARD_ORDERED([UNACKED, HEADS, queue_key(queue, 0, self.layout)], queue)
 
     def search(self, search: Search, capacity_bytes: int) -> TakeCall:
         """Return the call of scripts.SEARCH, which stops taking messages at ``capacity_bytes``."""

@@ -17,13 +17,14 @@ import json
 import logging
 import re
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NoReturn
 
 from redis.exceptions import ResponseError
 
 from greenworker.broker.connection import ConnectionLostError, ConnectionOptions
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
+from greenworker.broker.limits.store import is_ordered_queue
 from greenworker.broker.redis.connection import CONNECTION_ERRORS, describe_error, error_code, is_misdirected
 from greenworker.broker.redis.consumer.blocking_pops import BlockingPops
 from greenworker.broker.redis.consumer.connections import ConsumerConnection, KeyErrorLog, PipelineStep, RefusalBackoff
@@ -192,6 +193,22 @@ class RedisSource(Source):
             return None
         return len(taken)
 
+    def fetch_heads(self, origins: Mapping[str, str]) -> Collection[str]:
+        found: set[str] = set()
+
+        def on_reply(take: TakeCall, origin: str, reply: Any) -> None:
+            taken = take.messages(reply)
+            self._prefetcher.fetched(taken, origin)
+            found.update(each.queue for each in taken)
+
+        with self._handling_errors():
+            if not self._prefetcher.stopped and self._ready():
+                takes = [(self._session.take_head(queue), origin) for queue, origin in origins.items()]
+                steps = [(take.call, functools.partial(on_reply, take, origin)) for take, origin in takes]
+                self._connection.pipeline(steps, lambda: None)
+        self._prefetcher.dispatch(self.on_delivery, self)
+        return found
+
     def search(self, search: Search) -> SearchResult | None:
         free_bytes = self._prefetcher.counts.free_bytes
         if self._prefetcher.stopped or search.queue not in self._prefetcher.names or free_bytes <= 0:
@@ -219,8 +236,14 @@ class RedisSource(Source):
         return SearchResult(len(taken), bool(has_more), bool(is_partial), read, skippable)
 
     def discard(self, queue: QueueSpec) -> bool:
-        """Nothing to do: on Redis an empty queue does not exist."""
-        return True
+        """On Redis an empty queue does not exist. But the head of an ordered one often leaves it for an instant."""
+        if not is_ordered_queue(queue.name):
+            return True
+        is_gone = False
+        with self._handling_errors():
+            if self._ready():
+                is_gone = bool(self._connection.execute(self._session.discard_ordered(queue.name)))
+        return is_gone
 
     def release(self, session: str) -> None:
         with self._handling_errors():
