@@ -19,6 +19,7 @@ from typing import Any, Self, Unpack, cast
 
 from greenworker.app.context import CURRENT, worker_context
 from greenworker.app.options import SendOptions, TaskDefaults
+from greenworker.app.ordering import OrderRules, check_call
 from greenworker.app.own_service import find_service, require_access, with_servers_of
 from greenworker.app.project import Checkout, Project, defining_file
 from greenworker.app.registry import Registry
@@ -27,6 +28,7 @@ from greenworker.app.remote.events import Events
 from greenworker.app.result import AsyncResult, EagerResult, Result
 from greenworker.app.send import outages
 from greenworker.app.send.messages import MessageTemplates, id_of, new_message, send_options, sender_name, serializer_of
+from greenworker.app.send.ordered import to_side_queue
 from greenworker.app.send.overrides import RECORDER, SendCall, apply_overrides, is_overridden, original
 from greenworker.app.send.routes import DESTINATION_KEYS, Router, queue_spec, route
 from greenworker.app.send.stale_locks import StaleLocks
@@ -45,6 +47,7 @@ from greenworker.app.typed.calls import dump_call, dump_signatures
 from greenworker.app.typed.hints import with_header
 from greenworker.base.clock import Clock, SystemClock
 from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.limits.keyed import KeyedLimit
 from greenworker.broker.limits.store import LimitStore
 from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.broker.results.groups import GroupStore
@@ -104,6 +107,7 @@ class Client(ABC):
         self._project: tuple[Settings | None, Project | None] = None, None  # cached with the settings it came from
         self._reply_to = str(uuid.uuid4())
         self._templates = MessageTemplates()
+        self._order_rules = OrderRules()
         self.stale_locks = StaleLocks(self)
         if settings is not None:
             self._resources.use_settings(settings)
@@ -399,7 +403,8 @@ class Client(ABC):
             return template.outgoing(self.message(name, args, kwargs, {}), self._clock.utcnow())
         message = self.message(name, args, kwargs, merged)
         outgoing = self._addressed(message, merged)
-        self._templates.add(merged, settings, message, outgoing)
+        if outgoing.side is None:  # otherwise the arguments decide where it goes
+            self._templates.add(merged, settings, message, outgoing)
         return outgoing
 
     def prepare_all(
@@ -415,8 +420,15 @@ class Client(ABC):
         calls = apply_overrides(self, task, SendCall(name, args, kwargs, options))
         return [self.prepare(each.name, each.args, each.kwargs, each.options) for each in calls]
 
+    def order_rule(self, name: str) -> KeyedLimit | None:
+        """Return the ``ordered`` of the named task, or None if it has none or is not registered here."""
+        return self._order_rules.find(self.tasks.find(name), self.settings)
+
     def _addressed(self, message: TaskMessage, options: SendOptions) -> Outgoing:
-        return self.outgoing(
+        rule = self.order_rule(message.task)
+        if rule is not None:
+            check_call(message, options)
+        outgoing = self.outgoing(
             message,
             queue=options.get("queue"),
             exchange=options.get("exchange"),
@@ -424,6 +436,7 @@ class Client(ABC):
             serializer=options.get("serializer"),
             compression=options.get("compression"),
         )
+        return outgoing if rule is None else to_side_queue(outgoing, message, rule)
 
     def _send_eagerly(
         self, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: SendOptions
@@ -560,7 +573,8 @@ class Client(ABC):
         """Build the retry of a message that came from ``queue``. It returns there unless the retry names a target.
 
         It is sent directly to the queue, because a fanout or topic exchange would deliver it to other queues too. It
-        keeps the original serializer, and is compressed like the task's other messages.
+        keeps the original serializer, and is compressed like the task's other messages. The retry of an ordered task
+        goes to the front of its key's side queue.
         """
         task = self.tasks.find(message.task)
         message = with_own_lock(message, task, self.project)
@@ -569,9 +583,12 @@ class Client(ABC):
         compression = given.get("compression") or (None if task is None else task.compression)
         destination = {key: given.get(key) for key in DESTINATION_KEYS}
         if any(destination.values()):
-            return self.outgoing(message, **destination, serializer=serializer, compression=compression)
-        envelope = self._encode(message, serializer, compression)
-        return Outgoing(envelope, queue, "", self.queue_spec(queue), self._broker_delay(message))
+            outgoing = self.outgoing(message, **destination, serializer=serializer, compression=compression)
+        else:
+            envelope = self._encode(message, serializer, compression)
+            outgoing = Outgoing(envelope, queue, "", self.queue_spec(queue), self._broker_delay(message))
+        rule = self.order_rule(message.task)
+        return outgoing if rule is None else to_side_queue(outgoing, message, rule, is_first=True)
 
     def queue_spec(self, name: str) -> QueueSpec:
         """Return the declaration of the named queue, as ``[queue NAME]`` describes it."""

@@ -17,6 +17,7 @@ from typing import Any, Protocol
 
 from greenworker.app.options import TaskDefaults
 from greenworker.app.send import outages
+from greenworker.app.send.ordered import MarkingPublisher
 from greenworker.app.send.publishers import SentEventPublisher, SignallingPublisher
 from greenworker.app.send.threads import new_threads
 from greenworker.broker.connection import ConnectionOptions, LoginRefusedError
@@ -265,8 +266,22 @@ def servers(settings: Settings) -> Iterator[Driver]:
 def open_publisher(settings: Settings) -> Publisher:
     """Open the publisher for ``[broker] url``."""
     publisher = _publisher(settings, settings.broker.publish_connections)
+    if driver_class_for(settings.broker.url[0]).can_release:  # no other broker has ``ordered``
+        store = Lazy(functools.partial(_store_for_marks, settings, publisher))
+        publisher = MarkingPublisher(publisher, store, settings.broker.publish_timeout)
     with_events = SentEventPublisher(publisher, settings.broker.url[0]) if settings.events.sent else publisher
     return SignallingPublisher(with_events, settings.security.keys)
+
+
+def _store_for_marks(settings: Settings, publisher: Publisher) -> LimitStore:
+    """Return the broker's limit store. The embedded one is created, since no worker may have needed it so far."""
+    driver = driver_for(settings)
+    if driver.is_file:
+        publisher.is_empty(settings.task.default_queue)  # raises if the broker itself is missing
+    broker = settings.broker
+    store = driver.limit_store(LimitStoreOptions(True, broker.synchronous, broker.file_group, joins_transactions=True))
+    assert store is not None
+    return store
 
 
 def open_broadcasts(settings: Settings) -> Publisher:

@@ -171,6 +171,8 @@ class DjangoApp(App):
     def priority_of(self, definition: Any) -> int:
         """Return the broker's priority for a task. Django's go from -100 to 100; others get four levels."""
         priority, urls = int(definition.priority), self.settings.broker.url
+        if self.order_rule(definition.module_path) is not None:
+            return abs(priority)  # any but the default is refused
         if is_embedded(urls) or is_postgresql(urls[0]):
             return priority - int(api.base.TASK_MIN_PRIORITY)
         level = 3 * sum(priority >= least for least in (0, 1, URGENT))

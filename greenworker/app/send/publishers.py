@@ -39,7 +39,9 @@ def is_task_call(headers: Mapping[str, Any]) -> bool:
     return "task" in headers and REASON_HEADER not in headers
 
 
-class _PublisherWrapper:
+class PublisherWrapper:
+    """The base of a Publisher that adds something to ``publish`` and ``replace`` of another."""
+
     def __init__(self, publisher: Publisher) -> None:
         self._publisher = publisher
         self.can_park = publisher.can_park
@@ -55,7 +57,7 @@ class _PublisherWrapper:
         self._publisher.close()
 
 
-class SignallingPublisher(_PublisherWrapper):
+class SignallingPublisher(PublisherWrapper):
     """A Publisher that sends the before_task_publish and after_task_publish signals.
 
     It costs almost nothing if they have no receivers.
@@ -162,7 +164,7 @@ def with_call(envelope: Envelope, call: Sequence[Any]) -> Envelope:
     return replace(envelope, body=body)
 
 
-class SentEventPublisher(_PublisherWrapper):
+class SentEventPublisher(PublisherWrapper):
     """A Publisher that adds task-sent events to each batch, for ``[events] sent``.
 
     The events are published together with the tasks, so they cost no extra round trip.
@@ -204,13 +206,16 @@ class SentEventPublisher(_PublisherWrapper):
 
 def _event_fields(task: Outgoing) -> Mapping[str, Any]:
     headers = task.envelope.headers
+    queue = task.queue.name if task.queue is not None else None
+    if task.side is not None:
+        queue = task.side.origin
     return {
         "uuid": headers["id"],
         "name": headers["task"],
         "args": headers.get("argsrepr"),
         "kwargs": headers.get("kwargsrepr"),
         **{name: headers.get(name) for name in _HEADERS},
-        "queue": task.queue.name if task.queue is not None else None,
+        "queue": queue,
         "exchange": task.exchange,
         "routing_key": task.routing_key,
     }

@@ -14,6 +14,7 @@ from functools import partial
 from greenworker.app.app import App
 from greenworker.app.periodic import PeriodicTask, ProjectScheduler
 from greenworker.app.send.messages import id_of
+from greenworker.app.send.ordered import SideQueueMarks
 from greenworker.app.send.publishers import signal_after, signal_before
 from greenworker.app.send.unique import claim_in, publish_locked, release_lock
 from greenworker.app.services import driver_for, publisher_options
@@ -74,6 +75,7 @@ class Scheduler:
     def __init__(self, app: App, store: BeatStore, clock: Clock) -> None:
         self.leads: bool | None = None
         self._app = app
+        self._marks = SideQueueMarks(lambda: app.limits)
         self._clock = clock
         beat = app.settings.beat
         self._interval = beat.lease_timeout / 3  # between attempts to renew or acquire the lease
@@ -298,8 +300,9 @@ class Scheduler:
     def _send(self, ticks: Sequence[Tick]) -> bool:
         """Send a batch of due periodic tasks. Return False if the lease was lost."""
         try:
-            if not self._leases.send(ticks):
-                return False
+            with self._marks.around([message for tick in ticks for message in tick.messages]):
+                if not self._leases.send(ticks):
+                    return False
         except PublishError as exc:
             unpublished = set(exc.unpublished or ())
             refused = [tick for tick in ticks if not unpublished.isdisjoint(tick.messages)]
