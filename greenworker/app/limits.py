@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 from greenworker.app.options import HasSettings
+from greenworker.app.ordering import order_of, with_order
 from greenworker.base.records import record
 from greenworker.base.units import parse_duration
 from greenworker.broker.limits.breaker import MAX_PAUSE, BreakerRule
@@ -86,6 +87,7 @@ class LimitOptions:
             "unique": self.unique,
             "debounce": self.debounce,
             "fair": self.fair and not self.fair.is_implied,
+            "ordered": any(each.is_ordered for each in self.keyed),
             "rate_limit": any(each.rate for each in self.keyed),
             "pause_after": any(each.breaker for each in self.keyed),
         }
@@ -196,13 +198,16 @@ def limits_of(task: LimitedTask) -> LimitOptions:
         except ValueError as exc:
             raise SettingsError([f"{exc}{inheritance_advice('limit', matching, key)}"]) from None
     budgets = {key: _shared_budget(matching, key) for key in ("rate_limit", "max_running", "pause_after")}
-    return replace(
+    limits = replace(
         limits,
         rate_budget=budgets["rate_limit"],
         burst=burst,
         keyed=_keyed_limits(task.name, budgets, limits, timed),
         fair=_fairness(task, limits),
     )
+    if (order := order_of(task)) is not None:  # its keys take turns without ``fair``
+        return replace(limits, keyed=with_order(task, order, limits), fair=None)
+    return limits
 
 
 def _shared_budget(matching: MatchingSections[LimitSettings], limit: str) -> str:

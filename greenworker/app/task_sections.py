@@ -19,6 +19,7 @@ from greenworker.app.limits import (
     limits_of,
     setting_name,
 )
+from greenworker.app.ordering import check_order
 from greenworker.app.services import limit_store, no_limit_store
 from greenworker.app.task import Task
 from greenworker.base.units import format_duration
@@ -163,6 +164,7 @@ def _hosts_without_store(settings: Settings) -> list[str]:
 
 
 def _check_limits(app: App, task: Task) -> None:
+    check_order(task, acks_late=task.acks_late, priority=task.priority)
     limits = limits_of(task)
     if limits.debounce is not None:
         app.debounced |= {task.name}

@@ -189,7 +189,7 @@ def _pattern(named: table.Section, pattern: str) -> Iterator[Violation]:
 
 def _limits(section: str, limits: LimitSettings) -> Iterator[Violation]:
     needs = {
-        "shared": ("rate_limit", "max_running", "pause_after"),
+        "shared": ("rate_limit", "max_running", "pause_after", "ordered"),
         "pause_on": ("pause_after",),
         "max_pause": ("pause_after",),
     }
