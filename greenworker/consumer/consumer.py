@@ -360,6 +360,18 @@ class Consumer:
             return None
         return self.source.fetch(queue, count, origin)
 
+    def fetch_heads(self, origins: Mapping[str, str]) -> Collection[str]:
+        """See Source.fetch_heads. Side queues whose origin is not consumed give nothing."""
+        consumed = {queue: origin for queue, origin in origins.items() if self.consumes(origin)}
+        if self.source is None or not consumed:
+            return ()
+        return self.source.fetch_heads(consumed)
+
+    def flush(self) -> None:
+        """Write the settlements that are in the outbox."""
+        if self.source is not None and not self.source.closed:
+            self.source.flush()
+
     def deliver_again(self, delivery: Delivery) -> None:
         """Receive a message once more that this worker has kept, because the broker refused to move it."""
         self.intake.on_delivery(delivery)

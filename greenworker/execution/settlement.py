@@ -36,6 +36,7 @@ from greenworker.app.send.unique import release_lock
 from greenworker.base.clock import Clock, Timer
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
+from greenworker.broker.limits.store import is_ordered_queue
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Addition, Fate, Replacer
 from greenworker.broker.results.record import unstorable
@@ -329,6 +330,8 @@ class Settler:
             case Disposal.REPUBLISH, _:
                 envelope = as_first_delivery(as_sent(request.delivery.envelope), self._clock.utcnow())
                 copy = Outgoing(envelope, request.delivery.queue)
+                if is_ordered_queue(request.delivery.fetched_from):
+                    copy = Outgoing(envelope, request.delivery.fetched_from, is_first=True)
                 links = [Link(request.message.id, request.message.task, copy)]
             case Disposal.REJECT, Rejected(reason=reason, crashes=crashes):
                 if crashes:

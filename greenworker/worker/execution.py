@@ -129,7 +129,7 @@ class Execution:
         if self.failure_keeper is not None:
             self._settler.keep_failed = self.failure_keeper.keep
         self.running = worker.engine.running(worker.ledger, worker.pool, self._settler)
-        self.limits = WorkerLimits(worker, self._settler, lambda: self.tasks.scheduler)
+        self.limits = WorkerLimits(worker, self._settler, lambda: self.tasks.scheduler, self._revocations)
         self.fair = self.limits.make_fair(self._divert, self.prefetch_bytes // 2)
         self._rate_parking = self.limits.make_rate_parking(self._divert, self.prefetch_bytes // 2)
         self.task_controls = TaskControls(

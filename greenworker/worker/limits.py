@@ -18,6 +18,7 @@ from greenworker.broker.limits.rate_limits import RateLimits, SharedRate
 from greenworker.broker.limits.store import SideQueue
 from greenworker.broker.mover import Mover
 from greenworker.execution.request import Request
+from greenworker.execution.revocations import Revocations
 from greenworker.execution.scheduling.gates.base import Divert
 from greenworker.execution.scheduling.gates.limiter import Limiter
 from greenworker.execution.scheduling.gates.max_running import MaxRunningLimiter
@@ -44,7 +45,9 @@ class WorkerLimits:
     If there is a store, the last one is for limits that only remote control sets, and is disabled until then.
     """
 
-    def __init__(self, worker: WorkController, settler: Settler, scheduler: Callable[[], Scheduler]) -> None:
+    def __init__(
+        self, worker: WorkController, settler: Settler, scheduler: Callable[[], Scheduler], revocations: Revocations
+    ) -> None:
         """``scheduler`` returns the scheduler, which is created later."""
         self._worker = worker
         self.side_queues = SideQueues(
@@ -59,10 +62,12 @@ class WorkerLimits:
             call_soon=worker.call_soon,
         )
         self._scheduler = scheduler
+        self._revocations = revocations
         self.scheduler_lock = worker.backend.original("_thread", "RLock")()  # FairParking shares it
         self._limits = {task.name: limits_of(task) for task in worker.app.tasks.values()}
         self._per_worker = [limit.name for each in self._limits.values() for limit in each.keyed if limit.is_per_worker]
         self._fair_rules = {task: each.fair for task, each in self._limits.items() if each.fair is not None}
+        self._ordered = {task for task, each in self._limits.items() if any(one.is_ordered for one in each.keyed)}
         self._fair_names = self._names_of_fair_queues()
         self._fair: FairParking | None = None
         self._rate_parking: RateParking | None = None
@@ -128,6 +133,7 @@ class WorkerLimits:
         worker = self._worker
         # Those without a rate are included, because remote control may give them one.
         tasks = [task for task, each in self._limits.items() if each.shared_rate and each.fair is None]
+        tasks = [task for task in tasks if task not in self._ordered]  # their backlog is in side queues already
         if not tasks or self._listing is None or not worker.app.publisher.can_park:
             return None
         from greenworker.execution.scheduling.rate_parking import RateParking  # most workers have no such tasks
@@ -217,7 +223,7 @@ class WorkerLimits:
 
     def _own_limit(self, task: str) -> KeyedLimit | None:
         limits = self._limits[task].keyed if task in self._limits else ()
-        return next((limit for limit in limits if limit.count != UNLIMITED), None)
+        return next((limit for limit in limits if limit.count != UNLIMITED and not limit.is_ordered), None)
 
     def _make_client(self) -> LimitClient | None:
         """Without a store, rate limits of scope cluster are divided among the live workers."""
@@ -256,18 +262,27 @@ class WorkerLimits:
         return names
 
     def _make_limiters(self) -> list[Limiter]:
-        """Return the timed limiters first, so that no task holds another permit while it waits for those."""
+        """Return the timed limiters first, so that no task holds another permit while it waits for those.
+
+        Before them come those of ``ordered``: one for each, so that a task name that has to wait holds up no other.
+        """
+        ordered: dict[str, Limiter] = {}
         found: dict[tuple[bool, int], Limiter] = {}
         for task, limits in self._limits.items():
             for number, limit in enumerate(limits.keyed):
+                if limit.is_ordered:
+                    if limit.name not in ordered:
+                        ordered[limit.name] = self._make_limiter(timed=True, ordered=True)
+                    ordered[limit.name].limit(task, limit)
+                    continue
                 position = (False, number) if limit.is_timed else (True, 0)
                 if position not in found:
                     found[position] = self._make_limiter(timed=limit.is_timed)
                 found[position].limit(task, limit)
         spare = [] if self._client is None else [self._make_limiter(timed=False)]
-        return [*(found[position] for position in sorted(found)), *spare]
+        return [*ordered.values(), *(found[position] for position in sorted(found)), *spare]
 
-    def _make_limiter(self, *, timed: bool) -> Limiter:
+    def _make_limiter(self, *, timed: bool, ordered: bool = False) -> Limiter:
         worker = self._worker
         assert self._client is not None
         services: dict[str, Any] = {
@@ -280,7 +295,7 @@ class WorkerLimits:
             "resume": lambda *requests: self._scheduler().resume(*requests),
             "lock": self.scheduler_lock,
             "family": worker.family,
-            "fair_tasks": {task for task, rule in self._fair_rules.items() if not rule.is_implied},
+            "fair_tasks": self._ordered | {task for task, rule in self._fair_rules.items() if not rule.is_implied},
         }
         if not timed:
             return MaxRunningLimiter(**services)
@@ -289,7 +304,11 @@ class WorkerLimits:
         from greenworker.execution.scheduling.gates.timed_limits import TimedLimiter
 
         self.breakers = self.breakers or Breakers(self._client.store, worker.settings, worker.timer)
-        return TimedLimiter(breakers=self.breakers, **services)
+        if not ordered:
+            return TimedLimiter(breakers=self.breakers, **services)
+        from greenworker.execution.scheduling.gates.ordered import OrderedLimiter
+
+        return OrderedLimiter(pool=worker.pool, revocations=self._revocations, breakers=self.breakers, **services)
 
     def _make_rates(self) -> RateLimits:
         """Create the rates that have no key. Those set by remote control are applied later, and override these."""

@@ -7,6 +7,7 @@ Rules:
   for long. The rest are parked: republished to the broker with a delay. A million ETA tasks therefore neither fill this
   process nor hold up the delivery of other tasks. While the broker refuses that, only the prefetch bounds them.
 * The backlog of a cluster-wide rate is parked in a side queue instead: see ``rate_parking``.
+* The head of a side queue of ``ordered`` is never moved or deferred. It is left to the broker, and stays the head.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from greenworker.base import patterns
 from greenworker.base.clock import Clock, Timer
 from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.limits.rate_limits import RateLimits
+from greenworker.broker.limits.store import is_ordered_queue
 from greenworker.broker.publisher import Outgoing
 from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.ledger import Ledger
@@ -200,6 +202,11 @@ class Dispatcher:
 
     def divert(self, request: Request, answer: Divert) -> None:
         """Move the message of a request that the scheduler has given up to a side queue."""
+        if _is_head(request):
+            self._leave_head(request)
+            if answer.on_put is not None:
+                answer.on_put()
+            return
         self._give_up(request)
         self._side_queues.put(request, answer.side, answer.on_put)
 
@@ -277,8 +284,15 @@ class Dispatcher:
 
     def _move(self, request: Request, outgoing: Outgoing) -> None:
         """Move a request's message to its own queue."""
+        if _is_head(request):
+            self._leave_head(request)
+            return
         self._give_up(request)
         self._side_queues.put_back(request, outgoing)
+
+    def _leave_head(self, request: Request) -> None:
+        self._requeue(request, Settlement.RELEASE)
+        self._remember_released(request)
 
     def _can_move_to(self, queue: str) -> bool:
         return self._can_park and self._side_queues.accepts(queue)
@@ -297,6 +311,9 @@ class Dispatcher:
 
     def _defer(self, request: Request, delay: float) -> None:
         """Let a request wait for its ETA, in memory or else on the broker."""
+        if _is_head(request):
+            self._leave_head(request)
+            return
         is_too_much = self._not_due >= self._deferred_limit or request.delivery.size > self._free_bytes
         if self._can_park and (is_too_much or delay > MAX_DEFERRAL):
             if self._can_move_to(request.delivery.queue):
@@ -432,3 +449,7 @@ class Dispatcher:
             if not waits_for_shared_rate:
                 counts[request.delivery.queue] += 1
         return counts
+
+
+def _is_head(request: Request) -> bool:
+    return is_ordered_queue(request.delivery.fetched_from)

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 
 from greenworker.base.records import record
-from greenworker.broker.limits.store import is_rate_queue
+from greenworker.broker.limits.store import is_ordered_queue, is_rate_queue
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.stats import TaskStats
 
@@ -74,7 +74,8 @@ class WaitingQueue:
             self._last_number += 1
             request.number = self._last_number
             comes_with_permit = delivery.side_queue and not is_rate_queue(delivery.side_queue)
-            if is_first or comes_with_permit:
+            # Any number of heads may follow each other, and would keep all other tasks waiting.
+            if is_first or (comes_with_permit and not is_ordered_queue(delivery.side_queue)):
                 request.number += FRONT_OFFSET
         lane = self.lane_of(request) if request.message.priority else (delivery.queue, 0)  # usually saves a call
         try:

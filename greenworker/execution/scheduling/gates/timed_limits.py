@@ -155,7 +155,7 @@ class TimedLimiter(Limiter):
 
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
         permit = self._permits.get(request)
-        if permit is not None and (limit := self._limits[request.message.task]).breaker is not None:
+        if permit is not None and (limit := self._by_name[permit.side.task]).breaker is not None:
             report = report_of(permit.side.key, limit, permit.breaker, request, outcome)
             if report is not None:
                 self._reports.append(report)
@@ -226,9 +226,17 @@ class TimedLimiter(Limiter):
 
     def _want_in(self, side: SideQueue, delay: float) -> None:
         self._cancel_timer(side.name)
-        delay = min(max(MIN_WAIT * random.uniform(0.5, 1.0), delay), MAX_WAIT)  # jitter, so that workers take turns
+        delay = max(MIN_WAIT * random.uniform(0.5, 1.0), delay)  # jitter, so that workers take turns
+        delay = min(delay, self._max_wait())
         self._timers[side.name] = self._timer.call_later(delay, functools.partial(self._wake, side)), side
         self._mark_full(side, delay)
+
+    def _max_wait(self) -> float:
+        return MAX_WAIT
+
+    def _room(self) -> int:
+        """Return how many more messages may be fetched now."""
+        return MAX_FETCHED - len(self._fetched)
 
     def _cancel_timer(self, name: str) -> None:
         if (found := self._timers.pop(name, None)) is not None:
@@ -271,7 +279,7 @@ class TimedLimiter(Limiter):
             for each in questions:
                 self._conclude(each)
         finally:
-            if self._arrivals or self._unmarked or (self._wanted and len(self._fetched) < MAX_FETCHED):
+            if self._arrivals or self._unmarked or (self._wanted and self._room() > 0):
                 self._work_soon()
 
     def _mark_new(self) -> None:
@@ -280,7 +288,7 @@ class TimedLimiter(Limiter):
         self._wanted |= {side.name: side for side in sides if side.name not in self._timers}
 
     def _take_wanted(self) -> list[Question]:
-        room, questions = MAX_FETCHED - len(self._fetched), []
+        room, questions = self._room(), []
         stalled = self._stalled_sides()
         fetched = Counter(list(self._fetched.values()) if self._wanted else ())
         for name in list(itertools.islice(self._wanted, MAX_ASKED)):

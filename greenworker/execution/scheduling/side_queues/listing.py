@@ -18,6 +18,7 @@ from greenworker.execution.request import Stage
 from greenworker.execution.scheduling.side_queues.queues import SideQueues
 
 SWEEP_INTERVAL = 1.0  # seconds; such a sweep covers the side queues that were marked since the last
+MIN_OVERLAP = 0.25  # seconds
 FULL_SWEEP_INTERVAL = 5.0  # seconds at most; it finds the messages that have returned from a stopped worker
 FULL_SWEEPS_PER_LEASE = 6
 RENEW_AFTER = IN_USE_AFTER / 2  # seconds
@@ -29,13 +30,15 @@ Watcher = Callable[[Sequence[SideQueue], bool], None]
 class SideQueueListing:
     """Calls the store in the thread of LimitClient. It changes its collections by single operations, without a lock.
 
-    ``on_marked`` has the functions to call with each side queue that this worker marks.
+    ``on_marked`` has the functions to call with each side queue that this worker marks. A watcher may shorten
+    ``interval``, the seconds between sweeps.
     """
 
     def __init__(
         self, client: LimitClient, side_queues: SideQueues, *, ledger: Ledger, timer: Timer, clock: Clock
     ) -> None:
         self.on_marked: list[Callable[[SideQueue], None]] = []
+        self.interval = SWEEP_INTERVAL
         self._client = client
         self._side_queues = side_queues
         self._ledger = ledger
@@ -65,6 +68,11 @@ class SideQueueListing:
             self._read(store)
         return list(self._marked_at)
 
+    @property
+    def overlap(self) -> float:
+        """The seconds by which a sweep reaches back beyond the last, since a mark may take a while to be committed."""
+        return max(self.interval, MIN_OVERLAP)
+
     def age(self, side: SideQueue) -> float:
         """Return the seconds since ``side`` is last known to have been marked."""
         return self._now() - self._marked_at.get(side, -math.inf)
@@ -85,7 +93,7 @@ class SideQueueListing:
             if is_full:
                 self._keep_unacked_listed()
         finally:
-            self._timer.call_later(SWEEP_INTERVAL, functools.partial(self._client.call, self.sweep))
+            self._timer.call_later(self.interval, functools.partial(self._client.call, self.sweep))
             for watcher in self._watchers:
                 watcher(ours, is_full)
 
@@ -93,7 +101,7 @@ class SideQueueListing:
         """Return the side queues that have changed lately or, now and then, all; and whether it was all."""
         now = self._now()
         is_full = now >= self._full_sweep_at
-        sides = all_side_queues(store, ANY_AGE if is_full else now - self._read_at + SWEEP_INTERVAL)
+        sides = all_side_queues(store, ANY_AGE if is_full else now - self._read_at + self.overlap)
         self._read_at = now
         marked_at = {side: now - side.idle for side in sides}
         if is_full:

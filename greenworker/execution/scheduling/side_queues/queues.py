@@ -22,14 +22,15 @@ from __future__ import annotations
 import functools
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import Protocol
 
+from greenworker.app.send.ordered import without_priority
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.clock import Clock, Timer
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
-from greenworker.broker.limits.store import SideQueue
+from greenworker.broker.limits.store import SideQueue, is_ordered_queue
 from greenworker.broker.mover import Mover
 from greenworker.broker.publisher import Outgoing
 from greenworker.broker.purger import Purger, QueueUnavailableError
@@ -53,6 +54,10 @@ class SideConsumer(Protocol):
     def fetch(self, queue: QueueSpec, count: int, origin: str) -> int | None: ...
 
     def discard(self, queue: QueueSpec) -> bool: ...
+
+    def fetch_heads(self, origins: Mapping[str, str]) -> Collection[str]: ...
+
+    def flush(self) -> None: ...
 
     def deliver_again(self, delivery: Delivery) -> None: ...
 
@@ -111,7 +116,10 @@ class SideQueues:
         queue = self._spec(side)
         self._last_moved[side] = request.delivery
         received_at = time.time() - (self._now() - request.received_at)
-        outgoing = Outgoing(mark_waiting(request.moved(), received_at), queue.name, queue=queue)
+        envelope = mark_waiting(request.moved(), received_at)
+        if is_ordered_queue(side.name):
+            envelope = without_priority(envelope)
+        outgoing = Outgoing(envelope, queue.name, queue=queue)
         self._settler.move_request(request, outgoing, self.mover, self._on_end(request, side, on_put))
         self._review_soon()
 
@@ -214,6 +222,14 @@ class SideQueues:
             return taken
         found = self._consumer().fetch(self._spec(side), count - taken, side.origin)
         return (taken or None) if found is None else taken + found
+
+    def fetch_heads(self, sides: Iterable[SideQueue]) -> Collection[str]:
+        """See Source.fetch_heads. Held messages stay here: they must join the end of their side queue."""
+        return self._consumer().fetch_heads({side.name: side.origin for side in sides})
+
+    def flush(self) -> None:
+        """Write this worker's settlements now. Until then, the broker takes their messages for unsettled."""
+        self._consumer().flush()
 
     def delete(self, side: SideQueue) -> bool:
         """Delete a side queue that was just found empty, if it still is. Return whether it is gone."""
