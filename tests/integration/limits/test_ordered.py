@@ -98,15 +98,18 @@ def test_limits_with_other_keys_keep_the_order_and_hold(scene):
 
 
 def test_a_pause_keeps_the_order(scene):
-    scene.steps("paused", range(40), task="paused", seconds=0.05)
-    scene.wait_for("paused", 2)
+    scene.flag("down-paused").touch()
+    scene.steps("paused", range(40), task="paused", countdown=0.1)
+    scene.wait_for("paused", 0, "error")
     scene.command("control", "pause_task", "tests.paused")
+    scene.flag("down-paused").unlink()
     scene.steps("paused", range(40, 50), task="paused")
     scene.step("during the pause", 0, seconds=2.5)
     scene.wait_for("during the pause", 0)
     assert 39 not in scene.numbers("paused")
     scene.command("control", "resume_task", "tests.paused")
-    assert scene.wait_for("paused", 49) == list(range(50))
+    runs = scene.wait_for("paused", 49)
+    assert runs == [0] * runs.count(0) + list(range(1, 50))
 
 
 def test_every_way_of_sending_joins_the_order(scene):

@@ -118,7 +118,7 @@ def test_a_new_worker_finds_all_keys_at_once(tmp_path, request):
         keys = 3_300  # several pages of a sweep
         scene.sender.bulk(("tests.plain", (str(key), number), {}, {}) for number in range(2) for key in range(keys))
         wait_until(lambda: min(side.idle for side in scene.listed()) > 1, 10, "old marks")
-        scene.start("worker", worker={"concurrency": 4}, log={"level": "WARNING"})
+        scene.start("worker", worker={"concurrency": 100}, log={"level": "WARNING"})
         wait_until(lambda: len(scene.journal.lines()) >= 4 * keys, 90, "all tasks", scene.log)
         begun = [line for line in scene.journal.lines() if line["event"] == "begin"]
         assert max(place for place, line in enumerate(begun) if line["number"] == 0) < 1.2 * keys
