@@ -167,6 +167,14 @@ class InspectMethods:
         """
         return self.ask("services")
 
+    def breakers(self) -> Any:
+        """List the circuit breakers that are open, are recovering or have given up, with their waiting tasks.
+
+        Each has its ``name`` and ``key``, its ``state``, the tasks ``waiting`` and the last ``error``. Breakers are
+        shared, so all nodes give the same reply. Celery nodes do not support this command.
+        """
+        return self.ask("breakers")
+
     def deployment_facts(self) -> Any:
         """Report the limits, drivers and tasks that ``greenworker doctor`` checks."""
         return self.ask("deployment_facts")
@@ -306,8 +314,9 @@ class ControlMethods:
     ) -> Replies:
         """Set a task's rate limit on each node. 0 removes the limit.
 
-        A rate is written ``"100/s"``, ``"10/m"`` or ``"1/h"``. If sent to all nodes, it also applies to greenworker
-        nodes that start later. In a Celery project, it lasts until a worker is restarted or reloaded.
+        A rate is written as in the setting, but without a key: ``"100/s"``, ``"10/m"`` or ``"500/m, 10000/d"``. If
+        sent to all nodes, it also applies to greenworker nodes that start later. In a Celery project, it lasts until
+        a worker is restarted or reloaded.
         """
         return self.broadcast("rate_limit", {"task_name": task_name, "rate_limit": rate_limit}, destination, **options)
 
