@@ -327,7 +327,13 @@ class Execution:
         from greenworker.execution.scheduling.gates.hosts import HostGate  # most workers have no such limits
 
         calls = host_limits.arbiter.backlog
-        return HostGate(calls, host_limits.count_sharers, self._statistics, self._wake_scheduler)
+        return HostGate(calls, host_limits.count_sharers, self._count_places, self._statistics, self._wake_scheduler)
+
+    def _count_places(self, task_name: str) -> int:
+        slots = self._worker.pool.size
+        if self.children is not None and task_name in self.children.names:
+            return min(slots, self.children.allowance.children())
+        return slots
 
     def _make_statistics(self) -> Statistics:
         statistics = make_statistics(self._worker, self.limits.scheduler_lock)

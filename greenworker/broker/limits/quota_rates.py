@@ -48,7 +48,6 @@ class QuotaRate(Rate):
         self._averaged = 0
         self._first: Weights | None = None  # those of the task that has the turn among this worker's
         self._first_seen_at = -math.inf
-        self._full_until = -math.inf
         self._estimate_rate()
 
     @property
@@ -85,7 +84,7 @@ class QuotaRate(Rate):
 
     def park(self, now: float, waiting: int) -> float:
         """Nothing starts while a quota is used up, which may be for most of a day."""
-        full_for = max(0.0, self._full_until - now)
+        full_for = max(0.0, self.full_until - now)
         return full_for + super().park(now + full_for, waiting)
 
     def _estimate_rate(self) -> None:
@@ -120,8 +119,8 @@ class LocalQuotas(QuotaRate):
         return max(1, self._worker_count()) / self.rate
 
     def _delay(self, now: float, weights: Weights, behind: Iterable[Weights], waiting: int) -> float:
-        self._full_until = self.usage.room_at(self.quotas, self._for_all_workers(weights))
-        delay = max(self._full_until, self.usage.paced_at(self.quotas, self.burst)) - now - ROUNDING
+        self.full_until = self.usage.room_at(self.quotas, self._for_all_workers(weights))
+        delay = max(self.full_until, self.usage.paced_at(self.quotas, self.burst)) - now - ROUNDING
         if delay > 0:
             self._delayed_until = now + delay
         return delay
@@ -183,6 +182,11 @@ class SharedQuotas(QuotaRate):
         self._is_correcting = False
         self._taken = 0  # since a start was last left unused
         self._ask_at = 0.0  # infinite while a question is on its way
+
+    @property
+    def memory(self) -> float:
+        """The store has the counts."""
+        return TURN_TIMEOUT
 
     def _delay(self, now: float, weights: Weights, behind: Iterable[Weights], waiting: int) -> float:
         may_ask = now >= self._ask_at  # before the grants are read, so that those of the last answer are among them
@@ -272,9 +276,9 @@ class SharedQuotas(QuotaRate):
             for weights, booked_at in zip(wanted, booking.starts, strict=False):
                 due = store_time.reached_at(booked_at)
                 self._new_grants.append(Grant(weights, booked_at, due, max(due, now) + self._usable_for, store_time))
-            self._full_until = store_time.reached_at(booking.next_at)
+            self.full_until = store_time.reached_at(booking.next_at)
             pause = 0.0
             if len(booking.starts) < len(wanted):
-                pause = min(max(POLL_INTERVAL, self._full_until - now - HORIZON), MAX_PAUSE)
+                pause = min(max(POLL_INTERVAL, self.full_until - now - HORIZON), MAX_PAUSE)
         self._ask_at = now + pause * random.uniform(0.5, 1.0)  # for the jitter, see SharedRate
         self._on_granted()

@@ -34,6 +34,7 @@ class Rate:
     def __init__(self, rate: float) -> None:
         self.rate = rate
         self.burst = 1
+        self.full_until = -math.inf  # as of the last ``delay``, there is no start before this
         self._next_parked = 0.0
 
     @property
@@ -91,7 +92,7 @@ class TokenBucket(Rate):
         credit = max(0.0, self.burst / self.rate - self.interval)
         delay = self._next - credit - now - ROUNDING
         if delay > 0:
-            self._delayed_until = now + delay
+            self._delayed_until = self.full_until = now + delay
         return delay
 
     def take(self, now: float, received_at: float) -> None:
@@ -167,6 +168,7 @@ class SharedRate(Rate):
         else:
             self._starts.extend([now + starts.delay + number / self.rate for number in range(starts.count)])
             free_in = starts.delay + starts.count / self.rate - HORIZON
+            self.full_until = now + starts.delay
             pause = 0.0 if starts.count == wanted else max(POLL_INTERVAL, free_in)
         # Add jitter, or one worker could always ask right after another that has taken all the starts.
         self._ask_at = now + pause * random.uniform(0.5, 1.0)

@@ -29,6 +29,8 @@ class Site(NamedTuple):
     paced: CountingServer
     any: CountingServer
     mail: CountingMailServer
+    pausing: CountingServer
+    spent: CountingServer
     start_worker: Callable[..., Worker]
 
     def lines(self, tag: str, event: str) -> list[dict[str, Any]]:
@@ -43,6 +45,11 @@ class Site(NamedTuple):
         changes = [1 if line["event"] == "start" else -1 for line in self.scene.journal.lines() if line["tag"] == tag]
         return list(itertools.accumulate(changes))
 
+    def use_of_thirty(self, tag: str) -> float:
+        """Return the share of the limit that 300 calls of two seconds have used, while more of them were waiting."""
+        starts = self.thirty.counts.starts[tag]
+        return (240 * 2 / 30) / (starts[270] - starts[30])
+
     def most_in_slots(self, tag: str) -> int:
         return max(self.in_slots(tag))
 
@@ -56,6 +63,8 @@ def site(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
         CountingServer() as paced,
         CountingServer() as any_host,
         CountingMailServer() as mail,
+        CountingServer() as pausing,
+        CountingServer() as spent,
     ):
         scene = open_module_scene(request.param, results="redis")
         sections = {
@@ -68,13 +77,16 @@ def site(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
             f"host {two.host}": {"max_running": 2},
             f"host {paced.host}": {"rate_limit": "5/s", "max_running": ""},
             f"host {mail.host}": {"max_running": 1, "running_scope": "cluster"},
+            f"host {pausing.host}": {"obey_retry_after": "yes"},
+            f"host {spent.host}": {"rate_limit": "2/s, 4/18s", "rate_scope": "cluster", "max_running": ""},
+            "task tests.hasty": {"isolation": "green", "soft_time_limit": "7s"},
             "host 127.*": {"max_running": 1},
         }
         (scene.folder / "project.py").write_text(load_program("host_limits/backlog"))
         environ = {"BROKER": scene.url, "BACKEND": scene.results_url}
         start_worker = partial(scene.worker, app="project:app", environ=environ, **sections)
         with start_worker():
-            yield Site(scene, thirty, two, paced, any_host, mail, start_worker)
+            yield Site(scene, thirty, two, paced, any_host, mail, pausing, spent, start_worker)
 
 
 @pytest.fixture
@@ -88,8 +100,7 @@ def test_no_task_reaches_its_soft_limit_and_the_host_stays_busy(site: Site, tag:
     site.wait_for(1, "passing", "end")
     passed = 300 - len(site.lines(tag, "start"))
     late = sum(line["is_late"] for line in site.wait_for(300, tag, "end"))
-    starts = site.thirty.counts.starts[tag]
-    use = (300 * 2 / 30) / (starts[-1] + 2 - starts[0])
+    use = site.use_of_thirty(tag)
     print(f"{late} late, {site.most_in_slots(tag)} in slots, {use:.3f} of the limit, {passed} were passed")
     assert site.most_in_slots(tag) <= 90, "a fourth round of calls would end after the soft limit"
     assert site.thirty.counts.peaks[tag] == 30
@@ -102,8 +113,7 @@ def test_tasks_that_prepare_their_call_fill_the_slots_only_once(site: Site, tag:
     """Before the first call has arrived, nothing says that these tasks call the host."""
     site.scene.send("prepared", tag, f"{site.thirty.url}/{tag}/slow/2", 0.05, count=300)
     site.wait_for(300, tag, "end")
-    starts = site.thirty.counts.starts[tag]
-    use = (300 * 2 / 30) / (starts[-1] + 2 - starts[0])
+    use = site.use_of_thirty(tag)
     later = max(site.in_slots(tag)[250:])
     print(f"{later} in slots, {use:.3f} of the limit")
     assert later <= 70
@@ -137,6 +147,34 @@ def test_tasks_in_children_are_held_too(site: Site, tag: str) -> None:
     assert min(site.in_slots(tag)[10:30]) <= 5
 
 
+def test_other_names_pass_a_backlog_that_would_fill_the_children(site: Site, tag: str) -> None:
+    """Five seconds of the rate are more calls than there are children."""
+    site.scene.send("other", tag, f"{site.paced.url}/{tag}/slow/0", count=80)
+    site.wait_for(10, tag, "end")
+    site.scene.send("passer", f"{tag}-passing")
+    site.wait_for(1, f"{tag}-passing", "end")
+    assert len(site.lines(tag, "end")) < 50
+    site.wait_for(80, tag, "end")
+    starts = site.paced.counts.starts[tag]
+    speed.at_most(starts[-1] - starts[0], 79 / 5 / 0.9, "seconds for 80 calls")
+
+
+def test_backlog_waits_unstarted_while_its_host_has_asked_for_a_pause(site: Site, tag: str) -> None:
+    site.scene.send("hasty", "refused", f"{site.pausing.url}/refused/busy/0?12")
+    wait_until(lambda: site.pausing.counts.starts["refused"])
+    site.scene.send("prepared", "after refusal", None, 0.5)
+    site.wait_for(1, "after refusal", "end")
+    site.scene.send("hasty", tag, f"{site.pausing.url}/{tag}/slow/0", count=20)
+    assert not any(line["is_late"] for line in site.wait_for(20, tag, "end"))
+
+
+def test_backlog_waits_unstarted_while_a_quota_is_used_up(site: Site, tag: str) -> None:
+    site.scene.send("hasty", "spending", f"{site.spent.url}/spending/slow/0", count=5)
+    assert sum(line["is_late"] for line in site.wait_for(5, "spending", "end")) == 1
+    site.scene.send("hasty", tag, f"{site.spent.url}/{tag}/slow/0", count=2)
+    assert not any(line["is_late"] for line in site.wait_for(2, tag, "end"))
+
+
 def test_section_with_a_wildcard_holds_no_task(site: Site, tag: str) -> None:
     site.scene.send("patient", tag, f"{site.any.url}/{tag}/slow/0.2", count=40)
     site.wait_for(40, tag, "end")
@@ -152,8 +190,7 @@ def test_two_workers_divide_the_calls_that_may_wait(site: Site, tag: str) -> Non
     with site.start_worker("second"):
         site.scene.send("prepared", tag, f"{site.thirty.url}/{tag}/slow/2", count=300)
         site.wait_for(300, tag, "end")
-    starts = site.thirty.counts.starts[tag]
-    use = (300 * 2 / 30) / (starts[-1] + 2 - starts[0])
+    use = site.use_of_thirty(tag)
     later = max(site.in_slots(tag)[250:])
     print(f"{later} in slots, {site.most_in_slots(tag)} at most, {use:.3f} of the limit")
     assert later <= 75, "with 30 waiting calls in each worker, there would be 92"

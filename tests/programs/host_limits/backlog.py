@@ -28,7 +28,7 @@ def call(tag, url=None, preparation=0):
         note(tag=tag, event="end", is_late=False)
 
 
-for name in "webhook", "patient", "prepared", "other":
+for name in "webhook", "patient", "prepared", "hasty", "other", "passer":
     app.task(name=f"tests.{name}", ignore_result=name == "webhook")(call)
 
 

@@ -20,6 +20,7 @@ from typing import Any
 
 from greenworker.base.readable import wait_readable
 from greenworker.base.threads import LoopThread
+from greenworker.base.units import format_duration
 from greenworker.broker.limits.calls.backlog import CallBacklog
 from greenworker.broker.limits.calls.gate import ASK, RETRY_AFTER, UNLIMITED, UNREAD, CallGate, warn_from_thread
 from greenworker.broker.limits.calls.holds import Hold
@@ -34,7 +35,7 @@ from greenworker.broker.limits.client import LimitClient
 # All in seconds
 RESEND_DELAY = 0.05
 STOP_TIMEOUT = 5.0
-NOTABLE_HOLD = 10.0  # which is logged
+NOTABLE_WAIT = 30.0  # which is logged
 
 type Job = Callable[[], object]
 type LineKey = tuple[str, bool, bool]  # a limit's key, and whether the line has its max_running and its rate
@@ -194,10 +195,24 @@ class Arbiter:
             limit = limit._replace(key=limit.rate_key, max_running=0)
         hold = self._line(limit).hold
         assert hold is not None
-        now = time.monotonic()
-        if now >= hold.until and seconds >= NOTABLE_HOLD:
-            warn_from_thread("%s has answered with Retry-After, so its calls wait for %.0f s", call.host, seconds)
-        hold.extend(now, seconds)
+        hold.extend(time.monotonic(), seconds)
+        self._note_closed(call, hold.until)
+        self._warn_of_long_wait(call.host, self._line(limit), time.monotonic())
+
+    def _note_closed(self, call: Call, until: float) -> None:
+        limit = self._rules.find(call.host)
+        assert limit is not None
+        self.backlog.note_closed(call.task_name, limit, until)
+
+    def _warn_of_long_wait(self, host: str, line: Line, now: float) -> None:
+        """Warn once in each such wait."""
+        held_until = -math.inf if line.hold is None else line.hold.until
+        until = max(held_until, line.closed_until)
+        if until < now + NOTABLE_WAIT or now < line.warned_until:
+            return
+        line.warned_until = until
+        reason = "it has answered with Retry-After" if until == held_until else "its rate_limit is used up"
+        warn_from_thread("The calls to %s wait for %s, because %s", host, format_duration(round(until - now)), reason)
 
     def _post_for_line(self, key: LineKey, job: Job) -> None:
         """This takes the key, because with the line it would make a cycle, and a crawler drops lines by thousands."""
@@ -221,6 +236,7 @@ class Arbiter:
         self._unread.discard(call)
         for entry in filter(None, (call, call.for_rate)):
             if entry.line.remove(entry):
+                self._note_closed(entry, entry.line.closed_until)
                 self._end_wait(entry, time.monotonic())
             self._changed.add(entry.line)
 
@@ -271,6 +287,9 @@ class Arbiter:
                     self._warn_of_excess(call.host)
                 self._on_turn(call, now)
             self._timers.add(line)
+            if line.closed_until > now and (first := line.first_waiting()) is not None:
+                self._note_closed(first, line.closed_until)
+                self._warn_of_long_wait(first.host, line, now)
         if self.requests is not None:
             self._send_at = self.requests.send(now)
         for link in filter(None, self._calls):

@@ -1,10 +1,12 @@
 """How many calls of each task name wait for each section ``[host NAME]``.
 
-Sections with wildcards are left out, so that one slow host cannot hold up a task name that calls many.
+Hosts that only sections with wildcards match are left out, so that one slow host cannot hold up a task name that
+calls many.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
@@ -20,15 +22,17 @@ class WaitingCalls(NamedTuple):
 
 
 class CallBacklog:
-    """The arbiter's thread writes it. Any thread may call ``of`` and ``count_arrivals``, which never block.
+    """The arbiter's thread writes it. Any thread may call the first four methods, which never block.
 
     The ``listeners`` get a task name after one of its numbers has fallen. No call is admitted until they return.
     """
 
     def __init__(self) -> None:
         self.listeners: list[Callable[[str], object]] = []
-        self._waiting: dict[str, dict[str, WaitingCalls]] = {}  # by task name, and then by the section's pattern
-        self._arrivals: Counter[str] = Counter()  # by task name
+        self._waiting: dict[str, dict[tuple[str, str], WaitingCalls]] = {}  # by task name, and then by limit
+        self._arrivals: Counter[str] = Counter()  # by task name, like the next two
+        self._departures: Counter[str] = Counter()
+        self._closed_until: dict[str, float] = {}
         self._fallen: set[str] = set()  # task names that the listeners have yet to get
 
     def of(self, task_name: str) -> list[WaitingCalls]:
@@ -39,18 +43,32 @@ class CallBacklog:
         """Return how many calls of this task name have ever asked for their turn."""
         return self._arrivals[task_name]
 
+    def count_departures(self, task_name: str) -> int:
+        """Return how many of those have ended their wait."""
+        return self._departures[task_name]
+
+    def closed_until(self, task_name: str) -> float:
+        """Return the monotonic time until which a host that this task name calls takes no call."""
+        return self._closed_until.get(task_name, -math.inf)
+
+    def note_closed(self, task_name: str, limit: HostLimit, until: float) -> None:
+        """Note that a call of this task name cannot start before that time."""
+        if limit.is_named and task_name:
+            self._closed_until[task_name] = max(until, self.closed_until(task_name))
+
     def change(self, task_name: str, limit: HostLimit, by: int) -> None:
         """Count calls that begin to wait, or that end their wait if ``by`` is negative."""
-        has_wildcards = "*" in limit.pattern or "?" in limit.pattern
-        if has_wildcards or not task_name:
+        if not (limit.is_named and task_name):
             return
         sections = self._waiting.setdefault(task_name, {})
-        calls = by + sections.get(limit.pattern, WaitingCalls(limit, 0)).calls
+        key = limit.pattern, limit.key
+        calls = by + sections.get(key, WaitingCalls(limit, 0)).calls
         if calls:
-            sections[limit.pattern] = WaitingCalls(limit, calls)
+            sections[key] = WaitingCalls(limit, calls)
         else:
-            del sections[limit.pattern]
+            del sections[key]
         if by < 0:
+            self._departures[task_name] -= by
             self._fallen.add(task_name)
         else:
             self._arrivals[task_name] += by

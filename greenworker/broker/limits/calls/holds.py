@@ -1,23 +1,26 @@
 """The time for which a host has asked, with Retry-After, not to be called.
 
-Processes share it as a permit whose lease is that time, so their clocks need not agree. Each asks whether anyone holds
-such a permit before it lets a call go ahead, and trusts a no for FRESH_FOR.
+Processes share it as a permit whose lease is that time. Each asks whether anyone holds such a permit before it lets a
+call go ahead, and trusts a no for FRESH_FOR. The holder's name begins with the Unix time at which the lease ends. That
+only says when to ask again, so a wrong clock cannot shorten a hold.
 """
 
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable
 from functools import partial
 from uuid import uuid4
 
+from greenworker.base.retry_after import MAX_RETRY_AFTER
 from greenworker.broker.limits.calls.store_requests import Question, StoreRequests
 from greenworker.broker.limits.store import ClaimResult, PermitClaim
 
 # In seconds
 FRESH_FOR = 0.2
 POLL_INTERVAL = 0.1  # shorter, so that the calls to a busy host never wait for the answer
-HELD_POLL_INTERVAL = 0.5
+MIN_HOLD = 0.2  # until the next probe, whatever the clock says
 MIN_EXTENSION = 0.1  # that is worth another permit; a burst of calls is refused with about the same time
 
 ANY_NUMBER = 1_000_000  # of permits
@@ -55,7 +58,6 @@ class SharedHold(Hold):
         self._on_reply = on_reply
         self._shared_until = -math.inf
         self._free_until = -math.inf
-        self._is_held_elsewhere = False
         self._probe_at = -math.inf  # infinite while a probe is on its way
 
     def extend(self, now: float, seconds: float) -> None:
@@ -68,7 +70,8 @@ class SharedHold(Hold):
         """Tell the store, and again if it has failed, for as long as the hold lasts."""
         seconds = self.until - self._now()
         if results is None and seconds > MIN_EXTENSION:
-            claim = PermitClaim(self._probe.name, uuid4().hex, seconds, ANY_NUMBER)
+            holder = f"{time.time() + seconds:.3f} {uuid4().hex}"
+            claim = PermitClaim(self._probe.name, holder, seconds, ANY_NUMBER)
             self._requests.ask(Question([claim], self._share), is_repeat=False)
 
     def free_at(self, now: float) -> float:
@@ -77,7 +80,7 @@ class SharedHold(Hold):
         if now >= self._probe_at:
             self._probe_at = math.inf
             question = Question([self._probe], lambda results: self._on_reply(partial(self._take, results)))
-            self._requests.ask(question, is_repeat=self._is_held_elsewhere)
+            self._requests.ask(question, is_repeat=False)
         if now < self._free_until:
             return now
         return self._probe_at
@@ -87,9 +90,11 @@ class SharedHold(Hold):
         self._probe_at = now + POLL_INTERVAL
         if results is None:  # the calls wait, as for any limit in the store
             return
-        self._is_held_elsewhere = bool(results[0].holder)
-        if self._is_held_elsewhere:
-            self._free_until = -math.inf
-            self._probe_at = now + HELD_POLL_INTERVAL
-        else:
+        if not results[0].holder:
             self._free_until = now + FRESH_FOR
+            return
+        ends_at, _ = results[0].holder.split()
+        seconds = min(max(MIN_HOLD, float(ends_at) - time.time()), MAX_RETRY_AFTER)
+        self._free_until = -math.inf
+        self.until = max(self.until, now + seconds)
+        self._shared_until = max(self._shared_until, now + seconds)

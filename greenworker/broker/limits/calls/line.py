@@ -54,6 +54,8 @@ class Line:
         self.permits = permits
         self.hold: Hold | None = None  # the arbiter sets it once a call comes whose section has obey_retry_after
         self.due_at = math.inf  # when ``advance`` has to be called again, unless something happens before
+        self.closed_until = -math.inf  # no call starts before this, because of the hold or the rate
+        self.warned_until = -math.inf  # for the arbiter
         self.running: dict[Call, bool] = {}  # with whether it has one of the ``count`` places
         self._held_up = held_up
         self._count = count or math.inf
@@ -91,10 +93,12 @@ class Line:
         while (call := self._next()) is not None:
             if self.hold is not None and (free_at := self.hold.free_at(now)) > now:
                 self.due_at = free_at
+                self.closed_until = self.hold.until
                 break
             if self.rate is not None:
                 if (delay := self.rate.delay(now, self._could_start())) > 0:
                     self.due_at = now + delay
+                    self.closed_until = self.rate.full_until
                     break
                 self.rate.take(now, call.asked_at)
             self.remove(call)
@@ -112,6 +116,10 @@ class Line:
             here = sum(has_place for call, has_place in self.running.items() if call.nested_waits)
             due_at = self._held_up.adjust(here, now, wants_to_know=self._is_stuck_here())
             self.due_at = min(self.due_at, due_at)
+
+    def first_waiting(self) -> Call | None:
+        """Return the call that has waited longest."""
+        return next(iter(self._only_for_rate or self._waiting), None)
 
     def _free_places(self) -> float:
         return (self._count if self.permits is None else self.permits.held) - self._places_taken

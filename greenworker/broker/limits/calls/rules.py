@@ -21,7 +21,8 @@ class HostLimit(NamedTuple):
 
     With a ``rate_key``, the rate counts another set of calls than ``max_running`` does. ``section`` has each limit's
     scope and burst, and ``pattern`` is that of the more specific section from which a limit comes. With
-    ``obey_retry_after``, ``hold_scope`` is the scope of its holds.
+    ``obey_retry_after``, ``hold_scope`` is the scope of its holds. A host ``is_named`` if it has a section without
+    wildcards.
     """
 
     key: str
@@ -31,6 +32,7 @@ class HostLimit(NamedTuple):
     pattern: str
     rate_key: str = ""
     hold_scope: str = ""
+    is_named: bool = False
 
 
 class HostRules:
@@ -61,11 +63,13 @@ class HostRules:
         matching = self.sections_for(host)
         limit = self._combine_limits(host, matching)
         obeying = self._limit(host, matching.source("obey_retry_after"))
-        if obeying is None or not obeying.section.obey_retry_after:
-            return limit
-        limit = limit or obeying._replace(max_running=0, rate=None)
-        is_for_cluster = has_cluster_scope(obeying.section) or has_cluster_scope(limit.section)
-        return limit._replace(hold_scope="cluster" if is_for_cluster else "worker")
+        if obeying is not None and obeying.section.obey_retry_after:
+            limit = limit or obeying._replace(max_running=0, rate=None)
+            is_for_cluster = has_cluster_scope(obeying.section) or has_cluster_scope(limit.section)
+            limit = limit._replace(hold_scope="cluster" if is_for_cluster else "worker")
+        if limit is None:
+            return None
+        return limit._replace(is_named=any(literal_length(each) == len(each) for each in matching.patterns))
 
     def _combine_limits(self, host: str, matching: MatchingSections[HostSettings]) -> HostLimit | None:
         running = self._limit(host, matching.source("max_running"))

@@ -6,7 +6,12 @@ Rules:
   WAITING_TIME of its rate. That many keep the host busy until the next tasks have made their calls. The processes that
   share a limit divide that number.
 * Most tasks load something before their call. So once a name's calls wait, a task that has just started counts as a
-  waiting call too. Otherwise each gap in the line would let tasks into all free slots.
+  waiting call too. Otherwise each gap in the line would let tasks into all free slots. A host that answers fast may
+  have as many on their way as it has just served.
+* A name whose next call is waiting or on its way leaves the last slot or child to other names, since a few children are
+  full long before the line is.
+* If a host is closed for long, by its rate or a Retry-After, the name is held until shortly before that ends, even once
+  its waiting calls have given up. Otherwise one batch after another would run into its time limit.
 * A task with an open call may wait for a held subtask, and so keep the waiting calls from ever going ahead. So if they
   stand still while a task of this worker waits for results, the held tasks start. A parent in another process cannot be
   seen, so there one more starts after each STALL_TIME. A rate alone cannot stand still.
@@ -28,6 +33,7 @@ from greenworker.execution.scheduling.waits import HOST
 # In seconds
 WAITING_TIME = 5.0
 ARRIVAL_TIME = 0.5  # for which a task that has started is expected to make its call
+GAP_TIME = 3.0  # after a line was full, in which its being empty counts as a gap, and not as the end of the backlog
 STALL_TIME = 10.0  # in which no call of a task name has ended its wait
 
 HELD_CALLS = 10  # that may wait for a host whose section has only obey_retry_after
@@ -42,6 +48,9 @@ class _Backlog:
         self.full_at = -math.inf  # when too many calls last waited
         self.started: deque[tuple[Request, float]] = deque()  # those whose calls are expected
         self._arrivals = arrivals
+        self._departures = 0  # at the last count
+        self._counted_at = -math.inf
+        self._served = 0
 
     def count_stalls(self, now: float) -> int:
         """Return for how many times STALL_TIME no call has ended its wait."""
@@ -60,34 +69,54 @@ class _Backlog:
             self.started.popleft()
         return len(self.started)
 
+    def count_served(self, now: float, departures: int) -> int:
+        """Return how many calls have ended their wait within ARRIVAL_TIME."""
+        if now >= self._counted_at + ARRIVAL_TIME:
+            is_recent = now < self._counted_at + 2 * ARRIVAL_TIME
+            self._served = departures - self._departures if is_recent else 0
+            self._departures = departures
+            self._counted_at = now
+        return self._served
+
 
 class HostGate(Gate):
-    """``count_sharers`` returns the number of processes that share a limit of a scope. ``wake`` is the scheduler's."""
+    """``count_sharers`` returns the number of processes that share a limit of a scope.
+
+    ``count_places`` returns that of the slots or children in which a task name can run. ``wake`` is the scheduler's.
+    """
 
     def __init__(
         self,
         calls: CallBacklog,
         count_sharers: Callable[[str], int],
+        count_places: Callable[[str], int],
         statistics: Statistics,
         wake: Callable[[], None],
     ) -> None:
         self._calls = calls
         self._count_sharers = count_sharers
+        self._count_places = count_places
         self._statistics = statistics
         self._wake = wake
         self._backlogs: dict[str, _Backlog] = {}  # by task name
         calls.listeners.append(self._on_fewer_waiting)
 
     def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
+        if batch.now < self._calls.closed_until(stats.name) - WAITING_TIME:
+            return HOST
         backlog = self._update_backlog(stats.name, batch.now)
         if backlog is None:
             return None
         stalls = backlog.count_stalls(batch.now)
         room = min(self._count_room(each, stalls) for each in backlog.waiting)
-        if room < 0:
-            backlog.full_at = batch.now
         expected = backlog.count_expected(batch.now, self._calls.count_arrivals(stats.name))
-        if expected > room:
+        served = backlog.count_served(batch.now, self._calls.count_departures(stats.name))
+        has_next_call = expected or any(each.calls for each in backlog.waiting)
+        takes_last_place = stats.running >= max(1, self._count_places(stats.name) - 1)
+        if room < 0 or (has_next_call and takes_last_place and not stalls):
+            backlog.full_at = batch.now
+            return HOST
+        if expected > max(room, served):
             return HOST
         return None
 
@@ -104,8 +133,7 @@ class HostGate(Gate):
                 self._backlogs[task_name] = backlog
             backlog.waiting = waiting
             return backlog
-        if backlog is not None and now < backlog.full_at + ARRIVAL_TIME:
-            # The line is empty only for a moment, as when a whole round of calls ends at once.
+        if backlog is not None and now < backlog.full_at + GAP_TIME:
             backlog.waiting = [each._replace(calls=0) for each in backlog.waiting]
             return backlog
         self._backlogs.pop(task_name, None)
