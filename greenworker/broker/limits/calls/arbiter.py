@@ -250,6 +250,7 @@ class Arbiter:
             call.for_rate = replace(call, line=line, counts_as_running=False, enclosing=set())
             self._enqueue(call.for_rate, ())
             return
+        self.backlog.note_turn(call.task_name)
         self._end_wait(call, now)
         if isinstance(call.caller, ChildLink):
             call.caller.unsent.append(call.number)

@@ -31,7 +31,7 @@ class CallBacklog:
         self.listeners: list[Callable[[str], object]] = []
         self._waiting: dict[str, dict[tuple[str, str], WaitingCalls]] = {}  # by task name, and then by limit
         self._arrivals: Counter[str] = Counter()  # by task name, like the next two
-        self._departures: Counter[str] = Counter()
+        self._turns: Counter[str] = Counter()
         self._closed_until: dict[str, float] = {}
         self._fallen: set[str] = set()  # task names that the listeners have yet to get
 
@@ -43,13 +43,17 @@ class CallBacklog:
         """Return how many calls of this task name have ever asked for their turn."""
         return self._arrivals[task_name]
 
-    def count_departures(self, task_name: str) -> int:
-        """Return how many of those have ended their wait."""
-        return self._departures[task_name]
+    def count_turns(self, task_name: str) -> int:
+        """Return how many of its calls have ever had their turn."""
+        return self._turns[task_name]
 
     def closed_until(self, task_name: str) -> float:
         """Return the monotonic time until which a host that this task name calls takes no call."""
         return self._closed_until.get(task_name, -math.inf)
+
+    def note_turn(self, task_name: str) -> None:
+        """Count a call that goes ahead."""
+        self._turns[task_name] += 1
 
     def note_closed(self, task_name: str, limit: HostLimit, until: float) -> None:
         """Note that a call of this task name cannot start before that time."""
@@ -68,7 +72,6 @@ class CallBacklog:
         else:
             del sections[key]
         if by < 0:
-            self._departures[task_name] -= by
             self._fallen.add(task_name)
         else:
             self._arrivals[task_name] += by

@@ -34,6 +34,7 @@ from greenworker.execution.scheduling.waits import HOST
 WAITING_TIME = 5.0
 ARRIVAL_TIME = 0.5  # for which a task that has started is expected to make its call
 GAP_TIME = 3.0  # after a line was full, in which its being empty counts as a gap, and not as the end of the backlog
+HEAD_START = 1.0  # with which tasks start before a closed host opens
 STALL_TIME = 10.0  # in which no call of a task name has ended its wait
 
 HELD_CALLS = 10  # that may wait for a host whose section has only obey_retry_after
@@ -48,7 +49,7 @@ class _Backlog:
         self.full_at = -math.inf  # when too many calls last waited
         self.started: deque[tuple[Request, float]] = deque()  # those whose calls are expected
         self._arrivals = arrivals
-        self._departures = 0  # at the last count
+        self._turns = 0  # at the last count
         self._counted_at = -math.inf
         self._served = 0
 
@@ -69,12 +70,12 @@ class _Backlog:
             self.started.popleft()
         return len(self.started)
 
-    def count_served(self, now: float, departures: int) -> int:
-        """Return how many calls have ended their wait within ARRIVAL_TIME."""
+    def count_served(self, now: float, turns: int) -> int:
+        """Return how many calls have had their turn within ARRIVAL_TIME."""
         if now >= self._counted_at + ARRIVAL_TIME:
             is_recent = now < self._counted_at + 2 * ARRIVAL_TIME
-            self._served = departures - self._departures if is_recent else 0
-            self._departures = departures
+            self._served = turns - self._turns if is_recent else 0
+            self._turns = turns
             self._counted_at = now
         return self._served
 
@@ -102,7 +103,7 @@ class HostGate(Gate):
         calls.listeners.append(self._on_fewer_waiting)
 
     def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
-        if batch.now < self._calls.closed_until(stats.name) - WAITING_TIME:
+        if batch.now < self._calls.closed_until(stats.name) - HEAD_START:
             return HOST
         backlog = self._update_backlog(stats.name, batch.now)
         if backlog is None:
@@ -110,7 +111,7 @@ class HostGate(Gate):
         stalls = backlog.count_stalls(batch.now)
         room = min(self._count_room(each, stalls) for each in backlog.waiting)
         expected = backlog.count_expected(batch.now, self._calls.count_arrivals(stats.name))
-        served = backlog.count_served(batch.now, self._calls.count_departures(stats.name))
+        served = backlog.count_served(batch.now, self._calls.count_turns(stats.name))
         has_next_call = expected or any(each.calls for each in backlog.waiting)
         takes_last_place = stats.running >= max(1, self._count_places(stats.name) - 1)
         if room < 0 or (has_next_call and takes_last_place and not stalls):
