@@ -129,7 +129,8 @@ def _apply_section(app: App, task: Task) -> None:
             problem = "expected one duration, got a list. Celery makes this task's retries, and can only double a delay"
             advice = inheritance_advice("task", matching, "retry_backoff")
             raise SettingsError([f"{where('retry_backoff')}: {problem}; write the first delay alone{advice}"])
-        if not _has_own_max_retries(matching):
+        retries_for_ever = task.max_retries is None  # which no section could ask for again
+        if not (retries_for_ever or _has_own_max_retries(matching)):
             policy["max_retries"] = len(delays)
     if policy:
         try:

@@ -77,6 +77,7 @@ def test_a_list_alone_gives_a_retry_at_about_each_delay(define, ini, options):
     [
         ("", {"retry_backoff": LIST, "max_retries": 2}, [5, 300]),
         ("", {"retry_backoff": [1, 2], "max_retries": None}, [1] + [2] * 19),
+        ("[task hooks.*]\nretry_backoff = 1s, 2s", {"retry_backoff": LIST, "max_retries": None}, [1] + [2] * 19),
         ("[task hooks.*]\nmax_retries = 3", {"retry_backoff": [1, 2]}, [1, 2, 2]),
         ("[task hooks.*]\nretry_backoff = 1s, 2s\nmax_retries = 3", {}, [1, 2, 2]),
         ("[task *]\nretry_backoff = 1s, 2s\n[task hooks.*]\nmax_retries = 3", {}, [1, 2, 2]),
