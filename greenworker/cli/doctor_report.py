@@ -21,7 +21,9 @@ LEGEND = (
 )
 MAX_EXPLAINED = 5
 STYLES = {OK: "green", UNKNOWN: "dim", WARNING: "yellow", PROBLEM: "bold red"}
-ADVISED_COMMAND = re.compile(r"(?<!No )\bgreenworker (beat|control|dead|doctor|inspect|migrate|queues|task|top)\b")
+ADVISED_COMMAND = re.compile(
+    r"(?<!No )\bgreenworker (beat|control|dead|doctor|inspect|migrate|purge|queues|task|top)\b"
+)
 
 
 def print_gain(found: Deployment, tasks: Sequence[TaskSummary], write_command: str | None) -> None:
