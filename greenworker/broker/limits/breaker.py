@@ -50,6 +50,8 @@ class Breaker:
     With ``give_up_after``, ``failing_since`` is the time of the first failure since the last success, and otherwise 0.
 
     From ``growing_since``, which is 0 until the probe starts, the limit doubles every ``growth_interval`` seconds.
+
+    The breaker of an ordered key ``is_replaying`` from when an operator closes it until the next outcome.
     """
 
     budget: str = ""
@@ -66,6 +68,7 @@ class Breaker:
     key_name: str = ""
     failing_since: float = 0.0
     has_given_up: bool = False
+    is_replaying: bool = False
 
     @classmethod
     def of(cls, text: str) -> Breaker:
@@ -79,7 +82,7 @@ class Breaker:
     @property
     def text(self) -> str:
         """The stored form. It is empty if there is nothing to remember."""
-        return json.dumps(asdict(self)) if self.opened_at or self.failed_at else ""
+        return json.dumps(asdict(self)) if self.opened_at or self.failed_at or self.is_replaying else ""
 
     @property
     def title(self) -> str:
@@ -127,7 +130,9 @@ class Breaker:
                 return self
             # It opens anew, or else the success of a probe that is under way would end this pause.
             return self._opened(rule, now, self.pause, retry_after)
-        failing = replace(self, failing_since=self.failing_since or now) if rule.give_up_after else self
+        failing = replace(self, is_replaying=False)
+        if rule.give_up_after:
+            failing = replace(failing, failing_since=self.failing_since or now)
         if failing._is_hopeless(rule, now):
             return replace(failing._opened(rule, now, self.pause, FOREVER), has_given_up=True)
         failed_at = (*self._recent(rule, now), now)
@@ -160,7 +165,7 @@ class Breaker:
     def after_success(self, seen: Breaker, max_running: int, now: float) -> Breaker:
         """Return the state after the success of a run that began in the state ``seen``."""
         if not self.opened_at:
-            return replace(self, streak=0, failing_since=0.0)
+            return replace(self, streak=0, failing_since=0.0, is_replaying=False)
         if self.has_given_up:
             return self
         if (self.opened_at, self.limit) != (seen.opened_at, seen.limit):
@@ -175,3 +180,4 @@ class Breaker:
 
 
 CLOSED = Breaker()
+REPLAYING = Breaker(is_replaying=True)

@@ -19,9 +19,9 @@ from greenworker.base import patterns
 from greenworker.base.clock import Timer
 from greenworker.base.records import record
 from greenworker.base.units import format_duration
-from greenworker.broker.limits.breaker import Breaker, BreakerRule
+from greenworker.broker.limits.breaker import MAX_DOWNTIME, REPLAYING, Breaker, BreakerRule
 from greenworker.broker.limits.keyed import KeyedLimit
-from greenworker.broker.limits.store import LimitStore
+from greenworker.broker.limits.store import ORDERED_KEY, LimitStore
 from greenworker.broker.limits.verdict import MAX_TEXT, Verdict, describe, judge
 from greenworker.errors import GreenworkerError
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
@@ -161,15 +161,25 @@ class Breakers:
             old = Breaker.of(text)
             if not patterns.matches(old.budget, pattern) or key not in {None, old.key}:
                 continue
-            stored = text
-            for _ in range(MAX_SWAPS):
-                stored = stored and self._store.swap_breaker(name, stored, "", 0.0, is_open=False)
-            if not stored:
+            if self._close_one(name, text):
                 closed.append(old.title)
                 logger.warning("The circuit breaker of %s was closed by remote control", old.title)
         for wake in self.on_closed:  # even if another worker has closed them first
             wake()
         return closed
+
+    def _close_one(self, name: str, stored: str) -> bool:
+        """Return whether it is closed now. Any worker may fetch an ordered key's head, so the store must tell it."""
+        new = ""
+        ttl = 0.0
+        if name.endswith(ORDERED_KEY):
+            new = REPLAYING.text
+            ttl = MAX_DOWNTIME
+        for _ in range(MAX_SWAPS):
+            stored = self._store.swap_breaker(name, stored, new, ttl, is_open=False)
+            if not Breaker.of(stored).opened_at:
+                return True
+        return False
 
     def _announce(self, old: Breaker, new: Breaker, report: RunReport) -> None:
         """Tell of a change that this worker has stored. So each is told once, however many workers there are."""

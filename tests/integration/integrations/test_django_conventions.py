@@ -136,6 +136,7 @@ def test_tasks_state_their_options(site: Site) -> None:
         site.expect("Options")
         worker.wait_for_line('"message": "tick"')
         listed = run(site.folder, "beat", "--list")
+    assert "did not know" not in worker.output
     assert re.search(r"jobs.tick .*every 1s", listed.stdout)
     assert re.search(r"jobs.replaced .*every 7h", listed.stdout)
     assert "jobs.disabled" not in listed.stdout

@@ -36,6 +36,11 @@ class Options(SimpleTestCase):
     def test_a_list_of_delays(self):
         assert finished(jobs.listed.enqueue()).attempts == 5
 
+    def test_the_sender_knows_the_order(self):
+        results = [jobs.in_order.enqueue("acme", retries) for retries in (2, 0, 1, 0)]
+        times = [finished(result).return_value for result in results]
+        assert times == sorted(times)
+
     def test_the_ini_file_overrides(self):
         result = finished(jobs.overridden.enqueue())
         assert result.attempts == 2

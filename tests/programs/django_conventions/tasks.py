@@ -32,6 +32,14 @@ def listed():
     raise OSError("down")
 
 
+@task(takes_context=True)
+@task_options(ordered="per argument customer", pause_after="9 failures in 1m per argument customer", give_up_after="5d")
+def in_order(context, customer, retries):
+    if context.attempt <= retries:
+        raise Retry(when=0.5)
+    return time.time()
+
+
 @task
 @task_options(time_limit=0.2)
 def slow():

@@ -97,6 +97,11 @@ def test_unique_tasks_are_enqueued_once(project: pytest.Pytester) -> None:
     )
 
 
+@pytest.mark.full
+def test_ordered_tasks_work_with_each_fixture(project: pytest.Pytester) -> None:
+    run(project, load_program("testing_plugin/ordered_tasks"), passed=3)
+
+
 def test_app_is_restored_after_test(project: pytest.Pytester) -> None:
     """It gets its own settings back and keeps no connections or stores from the fixtures."""
     run(

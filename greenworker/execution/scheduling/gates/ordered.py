@@ -33,6 +33,7 @@ from greenworker.execution.scheduling.pacer import Batch
 from greenworker.execution.scheduling.stats import TaskStats
 from greenworker.pool.base import Pool
 from greenworker.protocol.dead_letters import HISTORY_HEADER
+from greenworker.protocol.lineage import ancestor_stamps, wholes_of
 from greenworker.protocol.stamps import stamps_of
 
 logger = logging.getLogger(__name__)
@@ -57,6 +58,14 @@ class Head:
     awaited: int = 2  # of those two events; only the loop counts
 
 
+@dataclass(slots=True)
+class WaitingRetry:
+    """The ids and the stamps that revoke a head which is not due: its own, and those of its job."""
+
+    ids: Sequence[str]
+    stamps: Sequence[str]
+
+
 class OrderedLimiter(TimedLimiter):
     """Fetches the heads of one limit's side queues. Like its base, it needs no lock."""
 
@@ -70,7 +79,7 @@ class OrderedLimiter(TimedLimiter):
         self._unfetched: list[Permit] = []  # for the next step; this and the next belong to the loop
         self._fetching: dict[str, Permit] = {}  # by side queue name, during a fetch
         self._is_step_due = False
-        self._not_due: dict[SideQueue, tuple[str, Sequence[str]]] = {}  # the id and the stamps of a retry that waits
+        self._not_due: dict[SideQueue, WaitingRetry] = {}
         self._listed: set[SideQueue] = set()  # as of the last full sweep
         self._fetched_at: dict[SideQueue, float] = {}  # since the last full sweep; monotonic, like the next two
         self._swept_at = -math.inf
@@ -95,6 +104,8 @@ class OrderedLimiter(TimedLimiter):
                 self._note_stray(request)
             return
         self._keep(request, permit)
+        if permit.breaker.is_replaying:  # a retry's delay of hours would hold up all that the operator has asked for
+            request.message.eta = None
         head = Head(permit.side)
         self._heads[request] = head
         self._busy.add(head.side.name)
@@ -158,7 +169,8 @@ class OrderedLimiter(TimedLimiter):
         if was_due:
             return max(HELD_BACK_DELAY, (len(self._timers) - len(self._not_due)) / HELD_BACK_RATE)
         assert message.eta is not None
-        self._not_due[side] = message.id, tuple(stamps_of(message))
+        ids = [message.id, *wholes_of(message)]
+        self._not_due[side] = WaitingRetry(ids, stamps_of(message) + ancestor_stamps(message))
         wake_at = min(message.eta, message.expires or message.eta)
         return max(MIN_WAIT, (wake_at - now).total_seconds())
 
@@ -284,6 +296,6 @@ class OrderedLimiter(TimedLimiter):
         """Fetch the retries that have been revoked, so that their keys need not wait until they are due."""
         for side in self._not_due.keys() - self._listed:
             self._not_due.pop(side, None)
-        for side, (task_id, stamps) in list(self._not_due.items()):
-            if self._revocations.covers_any(task_id, stamps, 0.0):
+        for side, retry in list(self._not_due.items()):
+            if any(self._revocations.covers_any(each, retry.stamps, 0.0) for each in retry.ids):
                 self._wake(side)

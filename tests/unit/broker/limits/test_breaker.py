@@ -8,7 +8,7 @@ from urllib.error import HTTPError
 import pytest
 
 from greenworker.base.units import DAY, HOUR
-from greenworker.broker.limits.breaker import CLOSED, Breaker, BreakerRule
+from greenworker.broker.limits.breaker import CLOSED, REPLAYING, Breaker, BreakerRule
 from greenworker.broker.limits.verdict import Verdict, judge
 
 RULE = BreakerRule(4, 60.0)
@@ -170,3 +170,11 @@ def test_limit_does_not_grow_before_a_probe_could_time_out() -> None:
     opened = fail(CLOSED, 1, 2, 3).after_failure(RULE, CLOSED, 30, None, runtime=30)
     probed = opened.after_start(opened, 35)
     assert [probed.allowed(RULE, now) for now in (70, 95)] == [1, 2]
+
+
+def test_a_replay_is_stored_until_the_next_outcome():
+    rule = BreakerRule(5, 60.0)
+    assert Breaker.of(REPLAYING.text).is_replaying
+    assert REPLAYING.allowed(rule, 1.0) is None
+    assert REPLAYING.after_success(REPLAYING, 1, 1.0) == CLOSED
+    assert REPLAYING.after_failure(rule, REPLAYING, 1.0, None) == CLOSED.after_failure(rule, CLOSED, 1.0, None)
