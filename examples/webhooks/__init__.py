@@ -1,0 +1,1 @@
+"""Delivers webhooks to customers. docs/how-to/webhooks.md explains it."""
