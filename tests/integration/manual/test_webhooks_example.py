@@ -200,7 +200,11 @@ def test_no_event_is_lost_or_out_of_order_through_a_kill_and_a_deploy(broker, is
         def accepted():
             return [event_id for event_id, _ in itertools.groupby(c.event_id for c in receiver.accepted[customer])]
 
-        wait_until(lambda: ids[customer][-1] in accepted(), 25, f"the events of {customer}", lambda: log()[-5000:])
+        def story():
+            words = (*ids[customer], f"for {customer}", "ERROR")
+            return "\n".join(sorted(line for line in log().splitlines() if any(each in line for each in words)))
+
+        wait_until(lambda: ids[customer][-1] in accepted(), 25, f"the events of {customer}", story)
         assert accepted() == ids[customer]
         numbers = [call.number for call in receiver.calls[customer]]
         assert numbers == sorted(numbers)
