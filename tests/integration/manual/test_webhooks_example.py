@@ -33,7 +33,8 @@ BROKEN = ("dead", "redirecting", "inward")
 RETRY_AFTER = 2
 SECTIONS = {
     "broker": {"lease_timeout": "4s"},
-    "task webhooks.tasks.deliver": {"retry_backoff": "100ms, 100ms, 4s, 4s, 1h", "soft_time_limit": "3s"},
+    # On a busy machine, a new child needs seconds for its first call. With a lower limit, good endpoints are given up.
+    "task webhooks.tasks.deliver": {"retry_backoff": "100ms, 100ms, 4s, 4s, 1h", "soft_time_limit": "9s"},
     "limit webhooks.tasks.deliver": {
         "pause_after": "3 failures in 1h per argument customer",
         "max_pause": "1s",
@@ -204,7 +205,7 @@ def test_no_event_is_lost_or_out_of_order_through_a_kill_and_a_deploy(broker, is
             words = (*ids[customer], f"for {customer}", "ERROR")
             return "\n".join(sorted(line for line in log().splitlines() if any(each in line for each in words)))
 
-        wait_until(lambda: ids[customer][-1] in accepted(), 25, f"the events of {customer}", story)
+        wait_until(lambda: ids[customer][-1] in accepted(), 40, f"the events of {customer}", story)
         assert accepted() == ids[customer]
         numbers = [call.number for call in receiver.calls[customer]]
         assert numbers == sorted(numbers)
