@@ -4,7 +4,7 @@ import os
 
 import requests
 
-from greenworker import App, GroupResult, chord
+from greenworker import App, chord
 
 app = App("documents")
 QUOTAS = {"rate_limit": "500/m, 60000/m of argument tokens", "rate_scope": "cluster"}
@@ -29,11 +29,12 @@ def summary_of(text):
 
 
 def start(sections):
-    job = chord(map(summary_of, sections), combine.s()).delay()
-    GroupResult(job.id, job.parent, app).save()  # so that any process finds the parts by the job's id
-    return job.id
+    return chord(map(summary_of, sections), combine.s()).delay().id
 
 
 def progress(job_id):
-    parts = GroupResult.restore(job_id, app)
-    return parts.completed_count(), len(parts)
+    return app.AsyncResult(job_id).progress()
+
+
+def cancel(job_id):
+    app.AsyncResult(job_id).revoke(terminate=True)

@@ -277,6 +277,23 @@ class AsyncResult(Generic[Returned_co]):  # noqa: UP046 - see app/generics
         """Return True if the task failed."""
         return self.state == FAILURE
 
+    def progress(self) -> tuple[int, int]:
+        """Return how many steps of this result's workflow have finished, in any way, and how many there are.
+
+        Each member of a chord's header is one step, and so is its body. A single task has one step.
+        """
+        from greenworker.app import outlines  # imported lazily: most programs send no workflows
+
+        is_ready = self.ready()
+        groups = self.app.results.groups
+        stored = None if groups is None else groups.restore_group(self.id + outlines.OUTLINE_SUFFIX)
+        if not stored:
+            return int(is_ready), 1
+        total = outlines.count_steps(stored[0])
+        if is_ready:
+            return total, total
+        return outlines.count_finished(stored[0], groups, lambda each: AsyncResult(each, self.app).ready()), total
+
     def revoke(
         self,
         *,

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from greenworker.app.app import App
+from greenworker.app.outlines import OUTLINE_SUFFIX
 from greenworker.app.result import GroupResult, Result
-from greenworker.app.send.workflows import OUTLINE_SUFFIX
 from greenworker.app.workflow import GROUP
 from greenworker.protocol.results import FAILURE, PENDING, READY_STATES, SUCCESS
 from greenworker.settings.urls import is_rpc

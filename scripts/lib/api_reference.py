@@ -46,7 +46,8 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
         "greenworker.app.current_context": "",
     },
     "Results": {
-        "greenworker.AsyncResult": "get state result traceback date_done children maybe_throw revoke forget aupdates",
+        "greenworker.AsyncResult": """get state result traceback date_done children maybe_throw progress revoke forget
+            aupdates""",
         "greenworker.app.result.StateUpdate": "",
         "greenworker.app.history.Attempt": "",
         "greenworker.GroupResult": "waiting failed completed_count save restore delete",
@@ -98,6 +99,7 @@ IN_FULL = {
     "Backend",
     "Task.apply_async",
     "AsyncResult.get",
+    "AsyncResult.revoke",
     "Control",
     "Control.broadcast",
     "TaskMiddleware",

@@ -157,3 +157,9 @@ def test_workers_that_divide_quotas_each_get_their_part():
         cluster.work(number, LocalQuotas(cluster.quotas, lambda: 4), lambda: 1)
     cluster.run(10)
     assert len(cluster.starts) == 40
+
+
+@pytest.mark.parametrize("rate", ["60,000/m", "1,500/m", "500/m, 60,000/m of argument tokens"])
+def test_a_comma_between_thousands_is_refused(rate):
+    with pytest.raises(ValueError, match='write "60000/m"'):
+        parse_rates(rate)

@@ -15,6 +15,7 @@ from greenworker.app import workflow
 from greenworker.app.client import Client
 from greenworker.app.context import worker_context
 from greenworker.app.options import SendOptions
+from greenworker.app.outlines import OUTLINE_SUFFIX, outline_of
 from greenworker.app.result import AsyncResult, GroupResult, Result
 from greenworker.app.send import outages
 from greenworker.app.send.messages import send_options
@@ -31,8 +32,6 @@ from greenworker.settings.secrets import mask
 from greenworker.settings.urls import NO_RESULTS, is_rpc
 
 logger = logging.getLogger(__name__)
-
-OUTLINE_SUFFIX = ".outline"  # added to a workflow's id to store its outline among the groups
 
 
 def send(app: Client, node: Node, wholes: Sequence[str] = ()) -> Result:
@@ -170,22 +169,9 @@ def result_of(app: Client, node: Node, parent: Result | None = None) -> Result:
     return group if kind == GROUP else result_of(app, node["kwargs"]["body"], group)
 
 
-# --- outlines: what ``greenworker task`` draws ------------------------------------------------------------------------
-
-
-def _outline(node: Node) -> dict[str, Any]:
-    kind = node["subtask_type"]
-    if kind is None:
-        return {"name": node["task"], "id": node["options"]["task_id"]}
-    parts = [_outline(each) for each in workflow.members(node)]
-    if kind == CHORD:
-        parts = [{"name": GROUP, "parts": parts}, _outline(node["kwargs"]["body"])]
-    return {"name": kind, "parts": parts}
-
-
 def _store_outline(app: Client, result_id: str, node: Node) -> None:
     try:
         if not is_rpc(app.settings.results.url) and (groups := app.results.groups) is not None:
-            groups.save_group(result_id + OUTLINE_SUFFIX, [_outline(node)])
+            groups.save_group(result_id + OUTLINE_SUFFIX, [outline_of(node)])
     except (ResultsError, StateFolderError) as exc:  # the workflow has been sent, and runs without it
-        logger.info("Workflow %s was sent, but greenworker task will not be able to draw it: %s", result_id, exc)
+        logger.info("Workflow %s was sent, but its progress will not be known: %s", result_id, exc)

@@ -199,7 +199,12 @@ def parse_rates(rate: str | float | None) -> tuple[Quota, ...]:
     if rate is None:
         return ()
     lowest: dict[str, Quota] = {}
-    for part in str(rate).split(","):
+    parts = str(rate).split(",")
+    if len(parts) > 1 and not all("/" in part for part in parts):  # "60,000/m" would be 60 a second, and no limit
+        raise ValueError(
+            f'expected a rate with its period before and after each comma, got {rate!r}; write "60000/m" for "60,000/m"'
+        )
+    for part in parts:
         quota = _parse_quota(part.strip(), rate)
         if 0 < quota.count <= lowest.get(quota.label, quota).count:
             lowest[quota.label] = quota

@@ -139,6 +139,17 @@ def test_the_descendants_of_a_part_stop_with_the_job_and_no_others(job):
     other.assert_revoked()
 
 
+def test_progress_counts_the_steps_of_a_job(job):
+    header = [job.step("part", 0) | job.step("part", 0), job.step("part", 0), job.step("part")]
+    result = chain(job.step("part", 0), chord(header, job.step("part", 0)), job.step("part", 0)).delay()
+    by_id = job.scene.client.AsyncResult(result.id)
+    wait_until(lambda: by_id.progress() == (3, 6), 30.0, "the first step, and two members")
+    by_id.revoke(terminate=True)
+    job.assert_revoked(result.id)
+    assert by_id.progress() == (6, 6)
+    assert job.scene.client.AsyncResult("unknown").progress() == (0, 1)
+
+
 def test_a_task_sees_only_its_own_headers(job):
     first = job.scene.client.signature("tests.headers").set(headers={"tenant": "a"})
     result = (first | job.step("part", 0)).delay()

@@ -84,7 +84,8 @@ def test_jobs_keep_the_quotas_through_a_cancel_a_kill_and_a_deploy(broker, provi
     cancelled, finished = evaluate(f"[start({sections * 2}), start({sections})]")
 
     wait_for_calls(count // 2)
-    evaluate(f"app.AsyncResult({cancelled!r}).revoke(terminate=True)")
+    (done, total), _ = evaluate(f"[progress({cancelled!r}), cancel({cancelled!r})]")
+    assert count // 4 < done < total - 1 == 2 * count
     calls_at_cancel = len(provider.served)
     wait_for_calls(calls_at_cancel + count // 4)
     first.kill()
@@ -93,9 +94,7 @@ def test_jobs_keep_the_quotas_through_a_cancel_a_kill_and_a_deploy(broker, provi
     scene.start("fourth", environ=environ)
 
     assert scene.client.AsyncResult(finished).get(10 * PERIOD + 30) == " ".join(map(str, range(count)))
-    assert evaluate(f"progress({finished!r})") == [count, count]
-    done, total = evaluate(f"progress({cancelled!r})")
-    assert 0 < done < total == 2 * count
+    assert evaluate(f"progress({finished!r})") == [count + 1, count + 1]
     assert scene.client.AsyncResult(cancelled).state == "REVOKED"
     assert len(provider.served) <= calls_at_cancel + count + 10, "only the killed worker's calls are made again"
     assert provider.refused == []
