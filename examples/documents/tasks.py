@@ -1,5 +1,3 @@
-"""Fan a document out to a model within its quotas, gather the answers, show the progress, and cancel."""
-
 import os
 
 import requests
