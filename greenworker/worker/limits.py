@@ -253,7 +253,9 @@ class WorkerLimits:
         store = limit_store(settings)
         if store is None or self._listing is None:
             return None
-        return SideQueueKeeper(settings, store, self.side_queues, self._listing, self._limit_names)
+        return SideQueueKeeper(
+            settings, store, self.side_queues, self._listing, self._limit_names, task_names=self._limits
+        )
 
     def _limit_names(self) -> set[str]:
         names = self._fair_names.union(*(each.limit_names for each in self.limiters))

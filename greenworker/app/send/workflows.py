@@ -134,7 +134,7 @@ def _options(app: Client, task: Node) -> SendOptions:
 
 
 def _check_store(app: Client) -> None:
-    url = app.settings.results.url
+    url = app.settings.results.url or NO_RESULTS
     if url == NO_RESULTS or is_rpc(url):
         reason = "stores no results" if url == NO_RESULTS else "sends each result to the caller only"
         raise AppError(

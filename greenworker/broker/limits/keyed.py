@@ -14,6 +14,7 @@ from greenworker.broker.limits.store import HORIZON, ORDERED_KEY, SideQueue
 UNLIMITED = 1_000_000_000  # permits
 MAX_BATCH = 100  # messages of one key that a worker fetches ahead of their start
 UNMETERED_BATCH = 20  # the same without a rate
+IN_ORDER = " in order "  # follows the budget in the name of an ordered limit
 
 
 @record
@@ -55,7 +56,7 @@ class KeyedLimit:
     def name(self) -> str:
         """What its side queues have as their ``task``. A timed one must not be taken for ``max_running``'s."""
         if self.is_ordered:  # senders need it too, and adding a rate or a breaker must not move the messages
-            return f"{self.budget} in order {self.key.notation}"
+            return f"{self.budget}{IN_ORDER}{self.key.notation}"
         return f"{self.budget} {self.key.notation}" if self.is_timed else self.budget
 
     @property

@@ -3,9 +3,12 @@
 import itertools
 import random
 import signal
+from contextlib import closing
 
 import pytest
 
+from greenworker.app.services import limit_store
+from greenworker.broker.limits.store import SideQueue
 from tests.support.polling import wait_until
 from tests.support.scheduling.ordered import ORDERING_BROKERS, Ordered
 
@@ -68,6 +71,20 @@ def test_the_head_outlasts_a_kill_and_a_deploy_and_a_removed_limit_strands_nothi
         scene.steps("removed", range(5))
         scene.start("fourth", **{"limit tests.plain": {"ordered": "no"}})
         wait_until(lambda: len(scene.numbers("removed", "done")) == 5, 60, "the drained tasks", scene.log)
+
+
+def test_a_worker_without_the_task_leaves_its_keys_in_order(tmp_path, request):
+    with Ordered(tmp_path, request, "sqlite") as scene:
+        scene.steps("kept", range(3))
+        abandoned = SideQueue("celery", "tests.gone", "key")
+        scene.client.publisher.publish([scene.client.prepare("tests.gone", (), {}, {"queue": abandoned.name})])
+        with closing(limit_store(scene.client.settings, create=True)) as store:
+            store.mark_side_queue(abandoned)
+        with scene.worker("other", app="tests.support.task_modules.job_tasks:app") as other:
+            other.wait_for_line("The limit of tests.gone has changed", 60.0)
+        assert "in order" not in other.output
+        scene.start("own")
+        assert scene.wait_for("kept", 2) == [0, 1, 2]
 
 
 @pytest.mark.parametrize("broker", ["redis", "postgresql"])

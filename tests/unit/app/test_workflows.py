@@ -95,7 +95,9 @@ def test_invalid_workflow_raises_before_anything_is_sent(
     assert assert_enqueued.messages == []
 
 
-@pytest.mark.parametrize(("url", "reason"), [("none", "stores no results"), ("rpc://", "to the caller only")])
+@pytest.mark.parametrize(
+    ("url", "reason"), [("none", "stores no results"), (None, "stores no results"), ("rpc://", "to the caller only")]
+)
 def test_chord_requires_result_store(w: Any, greenworker_app: App, url: str, reason: str) -> None:
     settings = greenworker_app.settings
     without = replace(settings, results=replace(settings.results, url=url))

@@ -5,7 +5,8 @@ Rules:
 * On RabbitMQ, the side queues are listed both in the limit store and in an index on the broker. Each list restores
   what the other has lost.
 * Workers announce in the store which side queues their limits serve. One that no worker has announced is abandoned:
-  its limit was removed, or has another name after an edit. Its messages return to their own queue.
+  its limit was removed, or has another name after an edit. Its messages return to their own queue. That would end
+  the order of an ordered key, so only a worker that has its task may conclude it.
 * A side queue is unlisted only after it was deleted as empty.
 
 Running workers keep using the side queues, as a safeguard against a RabbitMQ policy with ``expires``. It has two gaps:
@@ -25,7 +26,9 @@ from contextlib import closing
 from uuid import uuid4
 
 from greenworker.app.services import driver_for
+from greenworker.base import patterns
 from greenworker.base.threads import LoopThread
+from greenworker.broker.limits.keyed import IN_ORDER
 from greenworker.broker.limits.store import LimitStore, PermitClaim, SideQueue, all_side_queues, forget_after
 from greenworker.errors import GreenworkerError, StateFolderError
 from greenworker.execution.scheduling.side_queues.listing import SideQueueListing
@@ -58,8 +61,11 @@ class SideQueueKeeper:
         side_queues: SideQueues,
         listing: SideQueueListing,
         limit_names: Callable[[], Collection[str]],
+        *,
+        task_names: Collection[str] = (),
     ) -> None:
         """``limit_names`` returns the limits that this worker has now."""
+        self._task_names = task_names
         self._store = store
         self._side_queues = side_queues
         self._listing = listing
@@ -181,9 +187,13 @@ class SideQueueKeeper:
             is_overdue = now - self._served_at[owner] >= ABANDONED_AFTER
             if answer.holder or owner[1] in ours:
                 self._served_at[owner] = now
-            elif is_overdue and self._is_our_turn(f"drain {owner}", DRAIN_INTERVAL):
+            elif is_overdue and self._may_drain(owner[1]) and self._is_our_turn(f"drain {owner}", DRAIN_INTERVAL):
                 abandoned.add(owner)
         return abandoned
+
+    def _may_drain(self, limit_name: str) -> bool:
+        budget, is_ordered, _ = limit_name.partition(IN_ORDER)
+        return not is_ordered or any(name == budget or patterns.matches(name, budget) for name in self._task_names)
 
     def _drain(self, sides: Collection[SideQueue]) -> None:
         moved: Counter[Owner] = Counter()
