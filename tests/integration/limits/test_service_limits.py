@@ -145,7 +145,7 @@ def test_limits_per_host_with_retries_and_bad_urls(scene: Services) -> None:
 def test_two_workers_share_a_limit_per_host(app: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     with open_services(tmp_path, request, "redis", app) as scene:
         scene.start("one", "two", task={"isolation": "green"}, worker={"concurrency": 10})
-        scene.send_each("tests.free.per_host", [(url, "busy", 0.3) for url in urls_at("busy.example", 200)])
+        scene.send_each("tests.free.per_host", [(url, "busy", 0.3) for url in urls_at("busy.example", 600)])
         scene.send("free.per_host", "https://quiet.example/", "quiet")
         scene.ended("quiet", 1)
         scene.ended("busy", 8)
