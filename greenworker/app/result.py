@@ -445,19 +445,8 @@ class GroupResult:
 
     def revoke(self, **options: Any) -> None:
         """Revoke all members, and the steps before them. The options are those of AsyncResult.revoke."""
-        if ids := self._revocable_ids():
+        if ids := _revocable_ids(self):
             _revoke(self.app, ids, **options)
-
-    def _revocable_ids(self) -> list[str]:
-        ids = []
-        for result in self.results:
-            if isinstance(result, GroupResult):
-                ids += result._revocable_ids()
-            elif not isinstance(result, EagerResult):
-                ids.append(result.id)
-        if ids:
-            ids.append(self.id)  # which the steps before the members are part of
-        return ids
 
     async def arevoke(self, **options: Any) -> None:
         """Like ``revoke``, without blocking the event loop."""
@@ -526,6 +515,18 @@ def _from_tuples(trees: Iterable[Any], app: HasResults) -> list[Result]:
             case str(result_id) | [str(result_id), *_]:
                 results.append(AsyncResult(result_id, app))
     return results
+
+
+def _revocable_ids(group: GroupResult) -> list[str]:
+    ids = []
+    for result in group:
+        if isinstance(result, GroupResult):
+            ids += _revocable_ids(result)
+        elif not isinstance(result, EagerResult):
+            ids.append(result.id)
+    if ids:
+        ids.append(group.id)  # which the steps before the members are part of
+    return ids
 
 
 def _revoke(

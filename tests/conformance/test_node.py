@@ -131,7 +131,11 @@ def test_wrong_commands_are_told_to_their_sender(node: Node) -> None:
     assert node.ours("lodness") == {"error": "this node has no command 'lodness'"}
     for command, arguments, told in [
         ("rate_limit", {"task_name": 3}, "rate_limit: expected task_name: str, rate_limit: str | float; got "),
-        ("rate_limit", {"task_name": "shop.add", "rate_limit": "often"}, "expected a rate such as"),
+        (
+            "rate_limit",
+            {"task_name": "shop.add", "rate_limit": "often"},
+            "task shop.add, rate_limit: expected a rate such as",
+        ),
         ("rate_limit", {"task_name": "shop.ad", "rate_limit": "1/s"}, "no task is named 'shop.ad'"),
         ("pool_grow", {"n": -1}, "expected an integer that leaves from 1 to 1000000 slots, got -1"),
         ("pool_grow", {"n": 10**7}, "expected an integer that leaves from 1 to 1000000 slots"),

@@ -129,23 +129,23 @@ class Breaker:
             if retry_after is None or now + retry_after <= self.until:
                 return self
             # It opens anew, or else the success of a probe that is under way would end this pause.
-            return self._opened(rule, now, self.pause, retry_after)
+            return self.opened(rule, now, self.pause, retry_after)
         failing = replace(self, is_replaying=False)
         if rule.give_up_after:
             failing = replace(failing, failing_since=self.failing_since or now)
-        if failing._is_hopeless(rule, now):
-            return replace(failing._opened(rule, now, self.pause, FOREVER), has_given_up=True)
+        if failing.is_hopeless(rule, now):
+            return replace(failing.opened(rule, now, self.pause, FOREVER), has_given_up=True)
         failed_at = (*self._recent(rule, now), now)
         if retry_after is None and self.limit != 1 and len(failed_at) < rule.failures:
             return replace(failing, failed_at=failed_at, streak=self.streak + 1, growing_since=now)
         pause = min(2 * self.pause or FIRST_PAUSE, rule.max_pause)
         if retry_after is not None:
-            return failing._opened(rule, now, pause, retry_after)
-        opened = failing._opened(rule, now, pause, pause)
+            return failing.opened(rule, now, pause, retry_after)
+        opened = failing.opened(rule, now, pause, pause)
         # A probe of a host that does not answer needs as long to fail.
         return replace(opened, growth_interval=max(opened.growth_interval, 2 * runtime))
 
-    def _opened(self, rule: BreakerRule, now: float, pause: float, wait: float) -> Breaker:
+    def opened(self, rule: BreakerRule, now: float, pause: float, wait: float) -> Breaker:
         """Return the state whose probe is due in ``wait`` seconds. If that fails, ``pause`` is what doubles."""
         return Breaker(
             opened_at=now,
@@ -156,7 +156,7 @@ class Breaker:
             failing_since=self.failing_since,
         )
 
-    def _is_hopeless(self, rule: BreakerRule, now: float) -> bool:
+    def is_hopeless(self, rule: BreakerRule, now: float) -> bool:
         """Return whether one more failure makes it give up. A key with few tasks may never fail fast enough to open."""
         if rule.give_up_after is None or now - self.failing_since < rule.give_up_after:
             return False
