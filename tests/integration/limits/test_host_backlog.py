@@ -109,19 +109,16 @@ def test_no_task_reaches_its_soft_limit_and_the_host_stays_busy(site: Site, tag:
     speed.at_least(use, 0.9, "share of the host's limit that is used")
 
 
-def test_tasks_that_prepare_their_call_fill_the_slots_only_once(site: Site, tag: str) -> None:
-    """Before the first call has arrived, nothing says that these tasks call the host."""
-    site.scene.send("prepared", tag, f"{site.thirty.url}/{tag}/slow/2", 0.05, count=300)
+def test_tasks_that_prepare_their_call_never_fill_the_slots(site: Site, tag: str) -> None:
+    site.scene.send("prepared", tag, f"{site.thirty.url}/{tag}/slow/2", 0.3, count=300)
     site.wait_for(300, tag, "end")
     use = site.use_of_thirty(tag)
-    later = max(site.in_slots(tag)[250:])
-    print(f"{later} in slots, {use:.3f} of the limit")
-    assert later <= 70
+    print(f"{site.most_in_slots(tag)} in slots, {use:.3f} of the limit")
+    assert site.most_in_slots(tag) <= 75
     speed.at_least(use, 0.9, "share of the host's limit that is used")
 
 
 def test_backlog_for_a_host_that_answers_fast_does_not_fill_the_slots(site: Site, tag: str) -> None:
-    """Whenever no call waits for a moment, a whole batch of tasks starts."""
     site.scene.send("webhook", tag, f"{site.two.url}/{tag}/slow/0.02", count=300)
     site.wait_for(300, tag, "end")
     starts = site.two.counts.starts[tag]
@@ -148,13 +145,15 @@ def test_tasks_in_children_are_held_too(site: Site, tag: str) -> None:
 
 
 def test_other_names_pass_a_backlog_that_would_fill_the_children(site: Site, tag: str) -> None:
-    """Five seconds of the rate are more calls than there are children."""
-    site.scene.send("other", tag, f"{site.paced.url}/{tag}/slow/0", count=80)
-    site.wait_for(10, tag, "end")
-    site.scene.send("passer", f"{tag}-passing")
-    site.wait_for(1, f"{tag}-passing", "end")
-    assert len(site.lines(tag, "end")) < 50
-    site.wait_for(80, tag, "end")
+    """Five seconds of the rate are more calls than there are children, and the worker has no other slots."""
+    sizes = {"concurrency": 6, "children": 6}
+    with site.start_worker("prefork", arguments=("-Q", "prefork"), worker=sizes):
+        site.scene.send("other", tag, f"{site.paced.url}/{tag}/slow/0", count=80, queue="prefork")
+        site.wait_for(10, tag, "end")
+        site.scene.send("passer", f"{tag}-passing", queue="prefork")
+        site.wait_for(1, f"{tag}-passing", "end")
+        assert len(site.lines(tag, "end")) < 50
+        site.wait_for(80, tag, "end")
     starts = site.paced.counts.starts[tag]
     speed.at_most(starts[-1] - starts[0], 79 / 5 / 0.9, "seconds for 80 calls")
 

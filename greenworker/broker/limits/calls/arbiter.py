@@ -57,7 +57,7 @@ class Arbiter:
     ) -> None:
         self.gate = CallGate(rules, lambda message: self._post(partial(self._on_message, None, message)), in_hub)
         self.waits = HostWaits()
-        self.backlog = CallBacklog()
+        self.backlog = CallBacklog(rules.named_limits())
         self.requests = None if client is None else StoreRequests(client, self._post)  # for the lines
         self._rules = rules
         self._make_line = make_line

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from greenworker.broker.limits.calls.rules import HostLimit
@@ -27,7 +27,8 @@ class CallBacklog:
     The ``listeners`` get a task name after one of its numbers has fallen. No call is admitted until they return.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, named_limits: Iterable[HostLimit]) -> None:
+        self.all_hosts = [WaitingCalls(limit, 0) for limit in named_limits]  # as for a name that has called them all
         self.listeners: list[Callable[[str], object]] = []
         self._waiting: dict[str, dict[tuple[str, str], WaitingCalls]] = {}  # by task name, and then by limit
         self._arrivals: Counter[str] = Counter()  # by task name, like the next two
@@ -36,7 +37,7 @@ class CallBacklog:
         self._fallen: set[str] = set()  # task names that the listeners have yet to get
 
     def of(self, task_name: str) -> list[WaitingCalls]:
-        """Return one entry for each section for which calls of this task name wait."""
+        """Return one entry for each limit that this task name has ever called, even if none of its calls waits."""
         return list(self._waiting.get(task_name, {}).values())
 
     def count_arrivals(self, task_name: str) -> int:
@@ -67,10 +68,7 @@ class CallBacklog:
         sections = self._waiting.setdefault(task_name, {})
         key = limit.pattern, limit.key
         calls = by + sections.get(key, WaitingCalls(limit, 0)).calls
-        if calls:
-            sections[key] = WaitingCalls(limit, calls)
-        else:
-            del sections[key]
+        sections[key] = WaitingCalls(limit, calls)
         if by < 0:
             self._fallen.add(task_name)
         else:

@@ -59,6 +59,11 @@ class HostRules:
                     break
         return MatchingSections(self._sections, patterns)
 
+    def named_limits(self) -> list[HostLimit]:
+        """Return the limits of the hosts that have a section without wildcards."""
+        hosts = [f"{name}:{port or 0}" for name, port, pattern in self._rules if _has_no_wildcards(pattern)]
+        return list(filter(None, map(self.find, hosts)))
+
     def _find(self, host: str) -> HostLimit | None:
         matching = self.sections_for(host)
         limit = self._combine_limits(host, matching)
@@ -69,7 +74,7 @@ class HostRules:
             limit = limit._replace(hold_scope="cluster" if is_for_cluster else "worker")
         if limit is None:
             return None
-        return limit._replace(is_named=any(literal_length(each) == len(each) for each in matching.patterns))
+        return limit._replace(is_named=any(map(_has_no_wildcards, matching.patterns)))
 
     def _combine_limits(self, host: str, matching: MatchingSections[HostSettings]) -> HostLimit | None:
         running = self._limit(host, matching.source("max_running"))
@@ -96,6 +101,10 @@ class HostRules:
 def has_cluster_scope(section: HostSettings) -> bool:
     """Return whether either of a section's scopes is the cluster."""
     return "cluster" in (section.running_scope, section.rate_scope)
+
+
+def _has_no_wildcards(pattern: str) -> bool:
+    return literal_length(pattern) == len(pattern)
 
 
 def _specificity(pattern: str) -> tuple[int, bool, bool]:

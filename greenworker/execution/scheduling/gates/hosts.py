@@ -4,10 +4,9 @@ Rules:
 
 * No task of a name starts while more of its calls wait for a host than that host's ``max_running``, or than
   WAITING_TIME of its rate. That many keep the host busy until the next tasks have made their calls. The processes that
-  share a limit divide that number.
-* Most tasks load something before their call. So once a name's calls wait, a task that has just started counts as a
-  waiting call too. Otherwise each gap in the line would let tasks into all free slots. A host that answers fast may
-  have as many on their way as it has just served.
+  share a limit divide that number. A host that answers fast needs more, and may have as many as it has lately served.
+* A task that is about to call counts too (``expected_calls``). That goes for a name that has ever called such a host,
+  and for any name in its first NEW_TIME, because a restarted worker may begin with a backlog.
 * A name whose next call is waiting or on its way leaves the last slot or child to other names, since a few children are
   full long before the line is.
 * If a host is closed for long, by its rate or a Retry-After, the name is held until shortly before that ends, even once
@@ -20,38 +19,35 @@ Rules:
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 
 from greenworker.broker.limits.calls.backlog import CallBacklog, WaitingCalls
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.gates.base import Answer, Gate
+from greenworker.execution.scheduling.gates.expected_calls import RECENT_TIME, ExpectedCalls
 from greenworker.execution.scheduling.pacer import Batch
 from greenworker.execution.scheduling.stats import Statistics, TaskStats
-from greenworker.execution.scheduling.waits import HOST
+from greenworker.execution.scheduling.waits import HOST, LOOP
 
 # In seconds
 WAITING_TIME = 5.0
-ARRIVAL_TIME = 0.5  # for which a task that has started is expected to make its call
-GAP_TIME = 3.0  # after a line was full, in which its being empty counts as a gap, and not as the end of the backlog
+NEW_TIME = 3.0  # from a task name's first start, in which it is taken to call any of the hosts
 HEAD_START = 1.0  # with which tasks start before a closed host opens
 STALL_TIME = 10.0  # in which no call of a task name has ended its wait
 
 HELD_CALLS = 10  # that may wait for a host whose section has only obey_retry_after
 
 
-class _Backlog:
-    """The state of a task name whose calls wait, or have just done so. Times are monotonic."""
+class _TaskName:
+    """What the gate knows of a task name. Times are monotonic."""
 
-    def __init__(self, arrivals: int) -> None:
-        self.waiting: Sequence[WaitingCalls] = ()
+    def __init__(self) -> None:
+        self.expected = ExpectedCalls()
+        self.is_held = False
+        self.new_until = math.inf  # set by its first start
+        self.waited_at = -math.inf  # when one of its calls was last seen waiting
         self.still_since: float | None = None  # None after a call has ended its wait
-        self.full_at = -math.inf  # when too many calls last waited
-        self.started: deque[tuple[Request, float]] = deque()  # those whose calls are expected
-        self._arrivals = arrivals
-        self._turns = 0  # at the last count
-        self._counted_at = -math.inf
-        self._served = 0
 
     def count_stalls(self, now: float) -> int:
         """Return for how many times STALL_TIME no call has ended its wait."""
@@ -60,24 +56,6 @@ class _Backlog:
             self.still_since = now
             return 0
         return int((now - since) / STALL_TIME)
-
-    def count_expected(self, now: float, arrivals: int) -> int:
-        """Return how many calls are expected. Each one that has arrived is taken for that of the oldest task."""
-        for _ in range(min(arrivals - self._arrivals, len(self.started))):
-            self.started.popleft()
-        self._arrivals = arrivals
-        while self.started and not _may_still_call(*self.started[0], now):
-            self.started.popleft()
-        return len(self.started)
-
-    def count_served(self, now: float, turns: int) -> int:
-        """Return how many calls have had their turn within ARRIVAL_TIME."""
-        if now >= self._counted_at + ARRIVAL_TIME:
-            is_recent = now < self._counted_at + 2 * ARRIVAL_TIME
-            self._served = turns - self._turns if is_recent else 0
-            self._turns = turns
-            self._counted_at = now
-        return self._served
 
 
 class HostGate(Gate):
@@ -99,46 +77,54 @@ class HostGate(Gate):
         self._count_places = count_places
         self._statistics = statistics
         self._wake = wake
-        self._backlogs: dict[str, _Backlog] = {}  # by task name
+        self._names: defaultdict[str, _TaskName] = defaultdict(_TaskName)
         calls.listeners.append(self._on_fewer_waiting)
 
     def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
-        if batch.now < self._calls.closed_until(stats.name) - HEAD_START:
-            return HOST
-        backlog = self._update_backlog(stats.name, batch.now)
-        if backlog is None:
+        hosts = self._hosts_of(stats.name, batch.now)
+        if not hosts:
             return None
-        stalls = backlog.count_stalls(batch.now)
-        room = min(self._count_room(each, stalls) for each in backlog.waiting)
-        expected = backlog.count_expected(batch.now, self._calls.count_arrivals(stats.name))
-        served = backlog.count_served(batch.now, self._calls.count_turns(stats.name))
-        has_next_call = expected or any(each.calls for each in backlog.waiting)
+        name = self._names[stats.name]
+        answer = self._decide(name, hosts, stats, batch.now)
+        name.is_held = answer is not None
+        return answer
+
+    def _decide(self, name: _TaskName, hosts: Sequence[WaitingCalls], stats: TaskStats, now: float) -> Answer:
+        waiting = sum(each.calls for each in hosts)
+        arrivals = self._calls.count_arrivals(stats.name)
+        turns = self._calls.count_turns(stats.name)
+        name.expected.update(now, arrivals=arrivals, turns=turns, not_waiting=stats.running - waiting)
+        stalls = 0
+        if waiting:
+            name.waited_at = now
+            stalls = name.count_stalls(now)
+        room = min(self._count_room(each, stalls) for each in hosts)
+        is_closed = now < self._calls.closed_until(stats.name) - HEAD_START
+        is_line_long = room < 0 and waiting >= name.expected.count_turns(now)
+        if is_closed or is_line_long:
+            return HOST
+        is_host_busy = now < name.waited_at + RECENT_TIME
         takes_last_place = stats.running >= max(1, self._count_places(stats.name) - 1)
-        if room < 0 or (has_next_call and takes_last_place and not stalls):
-            backlog.full_at = batch.now
+        if is_host_busy and takes_last_place and (waiting or name.expected.count) and not stalls:
             return HOST
-        if expected > max(room, served):
+        if name.expected.count <= room or waiting + name.expected.count < name.expected.count_recent(now):
+            return None
+        if is_host_busy:
             return HOST
-        return None
+        return LOOP  # its starts are only speeding up, which is no reason to look for other tasks
 
     def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
-        if stats.name in self._backlogs:
-            self._backlogs[stats.name].started.append((request, batch.now))
+        if not self._hosts_of(stats.name, batch.now):
+            return
+        name = self._names[stats.name]
+        name.new_until = min(name.new_until, batch.now + NEW_TIME)
+        name.expected.on_start(batch.now)
 
-    def _update_backlog(self, task_name: str, now: float) -> _Backlog | None:
-        waiting = self._calls.of(task_name)
-        backlog = self._backlogs.get(task_name)
-        if waiting:
-            if backlog is None:
-                backlog = _Backlog(self._calls.count_arrivals(task_name))
-                self._backlogs[task_name] = backlog
-            backlog.waiting = waiting
-            return backlog
-        if backlog is not None and now < backlog.full_at + GAP_TIME:
-            backlog.waiting = [each._replace(calls=0) for each in backlog.waiting]
-            return backlog
-        self._backlogs.pop(task_name, None)
-        return None
+    def _hosts_of(self, task_name: str, now: float) -> Sequence[WaitingCalls]:
+        called = self._calls.of(task_name)
+        if not called and now < self._names[task_name].new_until:
+            return self._calls.all_hosts
+        return called
 
     def _count_room(self, waiting: WaitingCalls, stalls: int) -> float:
         """Return how many more of a task name's calls may wait, which is negative if there are too many."""
@@ -162,14 +148,8 @@ class HostGate(Gate):
 
     def _on_fewer_waiting(self, task_name: str) -> None:
         """Wake the scheduler if a held task may start now. Its own checks are too rare for a host that answers fast."""
-        backlog = self._backlogs.get(task_name)
-        if backlog is None:
-            return
-        backlog.still_since = None
-        if all(self._count_room(each, 0) >= 0 for each in self._calls.of(task_name)):
+        name = self._names[task_name]
+        name.still_since = None
+        if name.is_held:
+            name.is_held = False
             self._wake()
-
-
-def _may_still_call(request: Request, started_at: float, now: float) -> bool:
-    has_ended = request.run is not None and request.run.ended
-    return not has_ended and now < started_at + ARRIVAL_TIME

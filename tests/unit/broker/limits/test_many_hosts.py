@@ -150,9 +150,9 @@ def test_a_call_that_gives_up_while_it_waits_for_a_shared_rate_frees_its_place()
     with running(Arbiter(HostRules(sections), make_line, call, None)) as arbiter:
         arbiter.gate.wait("other.test:443").end()  # the only start of this hour
         ask(arbiter, 0, "api.test:443", "shop.sync")
-        wait_until(lambda: arbiter.backlog.of("shop.sync"))
+        wait_until(lambda: any(each.calls for each in arbiter.backlog.of("shop.sync")))
         arbiter.gate._send((END, -1))
-        wait_until(lambda: not arbiter.backlog.of("shop.sync"))
+        wait_until(lambda: not any(each.calls for each in arbiter.backlog.of("shop.sync")))
         wait_until(lambda: len(arbiter._lines) == 1, 10.0, "only the line of the rate is left")
 
 
