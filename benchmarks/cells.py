@@ -13,6 +13,7 @@ from benchmarks import (
     fairness,
     fan_out,
     fleet,
+    limits,
     memory,
     mixed,
     order,
@@ -131,6 +132,34 @@ class Cell:
     tall: bool = False
     note: str = ""
     warm_up: str = ""
+
+
+def limit_cells() -> dict[str, Cell]:
+    """The cells of ordered keys, weighted rates and cancelling, on each broker that has them all."""
+    backlog = limits.backlog
+    rows: dict[str, tuple[str, Callable[..., Figures]]] = {
+        "unlimited": ("10,000 tasks without a limit", partial(backlog, task="unlimited", customers=100, each=100)),
+        "ordered": ("1,000 ordered keys with 2 tasks each", partial(backlog, task="ordered", customers=1_000, each=2)),
+        "ordered-many": ("10,000 such keys", partial(backlog, task="ordered", customers=10_000, each=2)),
+        "ordered-deep": (
+            "10 ordered keys with 500 tasks each",
+            partial(backlog, task="ordered", customers=10, each=500),
+        ),
+        "weighted": (
+            "2,000 tasks under a rate with weights",
+            partial(backlog, task="weighted", customers=20, each=100),
+        ),
+        "weighted-many": ("20,000 such tasks", partial(backlog, task="weighted", customers=200, each=100)),
+        "cancel": ("cancelling a job of 1,000 parts", partial(limits.cancelling, parts=1_000)),
+        "cancel-large": ("cancelling a job of 10,000 parts", partial(limits.cancelling, parts=10_000)),
+    }
+    cells = {}
+    for title, broker in ("Redis", "redis"), ("PostgreSQL", "postgresql"), ("the embedded broker", "embedded"):
+        for name, (text, measure) in rows.items():
+            cells[f"limits-{name}-{broker}"] = Cell(
+                f"Limits on {title}: {text}", partial(measure, broker=broker), ("greenworker (limits)",), once=True
+            )
+    return cells
 
 
 def fair_cells() -> dict[str, Cell]:
@@ -571,6 +600,7 @@ CELLS = {
     "order-redis": order_cell("Redis"),
     "order-rabbitmq": order_cell("RabbitMQ"),
     **fair_cells(),
+    **limit_cells(),
     "events": Cell(
         "Empty tasks on RabbitMQ, with task events (-E)",
         rates.tasks_with_events,

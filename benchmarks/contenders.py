@@ -223,6 +223,11 @@ CONTENDERS = {
     "greenworker (fair)": replace(
         _GREENWORKER, command=f"{GREENWORKER} --thread-safe".replace("apps.greenworker:app", "apps.celery_customers")
     ),
+    "greenworker (limits)": replace(
+        _GREENWORKER,
+        command=GREENWORKER.replace("greenworker:app", "greenworker_limited:app"),
+        app="greenworker_limited",
+    ),
     "greenworker (light tasks green)": Contender(
         "greenworker", f"{MIXED} -C benchmarks/apps/mixed.ini -c {GREEN_SLOTS}", all_processors=True
     ),
