@@ -128,7 +128,7 @@ class Breaker:
         if self.opened_at not in {0.0, seen.opened_at}:
             if retry_after is None or now + retry_after <= self.until:
                 return self
-            # It opens anew, or else the success of a probe that is under way would end this pause.
+            # It opens again, or else the success of a probe that is under way would end this pause.
             return self.opened(rule, now, self.pause, retry_after)
         failing = replace(self, is_replaying=False)
         if rule.give_up_after:

@@ -6,7 +6,8 @@ message waits therefore never decides whether it may start. Rules:
 * A worker parks a backlog once the rate holds up more than KEPT_TIME of starts. While the side queue has messages, new
   ones follow them. Each priority has a side queue of its own.
 * A worker fetches one message more than it has started in the last second. So it follows any change of the rate, of its
-  share in it, or of its free slots, and a killed worker takes little of the backlog with it.
+  share in it, or of its free slots, and a killed worker takes little of the backlog with it. Revoked and expired
+  messages count too, or those of a cancelled job would come one at a time.
 * A side queue is listed before messages are moved there. While that fails, or the broker refuses them, they stay here.
 
 Tasks that take turns are not parked here, where they would lose their turns: see ``fair/parking``.
@@ -48,6 +49,7 @@ class RateBacklog:
     arrived: dict[Request, None] = field(default_factory=dict)  # those that may be parked
     buffered: dict[Request, None] = field(default_factory=dict)  # those that are ahead of the parked ones
     left_at: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_BUFFER))  # when buffered ones left
+    skipped_at: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_FETCH))  # the same, without a start
     size: int = 1  # the bytes of the latest message
     is_parked: bool = False  # new messages belong behind those in the side queue
     may_have_messages: bool = False  # a fetch is worth trying
@@ -106,7 +108,8 @@ class RateParking(Middleware):
         queue, priority = self._scheduler().lane_of(request)
         side = _side_queue(queue, request.name, priority)
         has_permit = request.delivery.side_queue not in ("", side.name)
-        if has_permit or request.stopping is not None:
+        is_skipped = request.stopping is not None
+        if has_permit or (is_skipped and not self._is_fetching):
             return
         with self._lock:
             backlog = self._backlog(side)
@@ -131,7 +134,10 @@ class RateParking(Middleware):
             if request not in backlog.buffered:
                 return
             del backlog.buffered[request]
-            backlog.left_at.append(self._now())
+            if request.stopping is None:
+                backlog.left_at.append(self._now())
+            else:
+                backlog.skipped_at.append(self._now())
         if backlog.may_have_messages:
             self._refill_soon()
 
@@ -226,9 +232,11 @@ class RateParking(Middleware):
         """Return how many messages to fetch. Waiting until a quarter is missing saves round trips."""
         with self._lock:
             since = self._now() - BUFFER_TIME
-            while backlog.left_at and backlog.left_at[0] < since:
-                backlog.left_at.popleft()
+            for times in backlog.left_at, backlog.skipped_at:
+                while times and times[0] < since:
+                    times.popleft()
             size = min(1 + len(backlog.left_at), self._count_for(backlog, BUFFER_TIME))
+            size += len(backlog.skipped_at)  # they need no start, so the rate does not bound them
             missing = size - len(backlog.buffered)
         return min(missing, MAX_FETCH) if missing > size // 4 else 0
 
