@@ -238,6 +238,9 @@ class TerminateTask(StopTask, SystemExit):
     code = -241
 
 
+REPLACED = "Replaced by new task"  # the argument of the Ignore that ``Task.replace`` raises, also in Celery
+
+
 class Ignore(Exception):  # noqa: N818 - Celery's name
     """Raised by a task to acknowledge the message without storing a result."""
 

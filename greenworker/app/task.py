@@ -46,7 +46,7 @@ from greenworker.app.typed.calls import TypedCall
 from greenworker.app.typed.hints import attach, detach
 from greenworker.base.introspection import signature_of
 from greenworker.base.observations import report_swallowed
-from greenworker.errors import AppError, EncodeError, Ignore, MaxRetriesExceededError, PublishError, Retry
+from greenworker.errors import REPLACED, AppError, EncodeError, Ignore, MaxRetriesExceededError, PublishError, Retry
 from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.lineage import wholes_of
 from greenworker.protocol.locks import TYPES_HEADER
@@ -415,7 +415,7 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):  # noqa: UP04
         links = {"link": message.callbacks, "link_error": message.errbacks, "chain": message.chain}
         workflow.assign_ids(node, message.reply_to or None)
         workflows.send(self.app, workflow.normalize(node, options=links), wholes_of(message))
-        raise Ignore("Replaced by new task")
+        raise Ignore(REPLACED)
 
     def retry(  # noqa: PLR0917 - the order is Celery's
         self,

@@ -189,7 +189,7 @@ def _outcome(request: CeleryRequest, exc: Any, traceback: str) -> Outcome:
         retry.__context__ = exc.__context__
         return Retried(retry, traceback)
     if isinstance(exc, celery_errors.Ignore):
-        return Ignored()
+        return Ignored.of(exc)
     expected_errors = tuple(request.celery.task.throws or ())
     return Failed(exc, traceback, expected=isinstance(exc, expected_errors))
 

@@ -11,7 +11,7 @@ import importlib
 import logging
 import os
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 from greenworker.app.app import App
@@ -194,9 +194,9 @@ def start_notes(app: App, settings: Settings) -> Iterable[str]:
 
 
 def default_queue_warnings(app: App) -> Iterable[SettingsWarning]:
-    """Return a warning if the sections [worker NAME] leave out queues that the app would consume without them."""
+    """Return a warning if nobody consumes a default queue, as when the sections [worker NAME] leave it out."""
     if not app.settings.covered_queues:
-        return ()
+        return _unconsumed_default_queue(app)
     if _celery(app) is None:
         queues = [name for name in app.known_queues() if name in WorkerSettings().queues and app.router is None]
     else:
@@ -204,6 +204,21 @@ def default_queue_warnings(app: App) -> Iterable[SettingsWarning]:
 
         queues = default_queues(_celery(app))
     return dropped_queues(queues, app.settings.covered_queues, "the app's default queues")
+
+
+def _unconsumed_default_queue(app: App) -> Iterator[SettingsWarning]:
+    """In the own App, ``default_queue`` only says where tasks are sent."""
+    settings = app.settings
+    has_chosen_queues = settings.workers or not settings.origin("worker", "queues").is_default
+    if has_chosen_queues or _celery(app) is not None:
+        return
+    queue = default_queue_in_use(app)
+    if queue is not None and queue not in settings.worker.queues:
+        yield SettingsWarning(
+            f"Tasks are sent to {queue} ([task] default_queue), but this worker consumes only "
+            f"{', '.join(settings.worker.queues)}",
+            f"set [worker] queues = {queue}. If another service does that work, list this one's queues there",
+        )
 
 
 def default_queue_in_use(app: App) -> str | None:

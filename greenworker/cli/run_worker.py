@@ -69,7 +69,7 @@ from greenworker.settings import Settings
 from greenworker.settings.baseline import has_native_pool
 from greenworker.settings.command_line import ExtraArguments, settings_from, settings_warnings
 from greenworker.settings.early import WORKER_NAME_VARIABLE, is_supervised
-from greenworker.settings.ini import CONFIG_VARIABLE
+from greenworker.settings.ini import CONFIG_VARIABLE, read_files, read_ini
 from greenworker.settings.model import SettingsWarning
 from greenworker.settings.secrets import mask, mask_url
 from greenworker.settings.state import check_broker_directory, for_current_user
@@ -268,7 +268,7 @@ def _import_project(namespace: argparse.Namespace, node_name: NodeName, invocati
         invocation.reexec(node_name.exec_environ())
         return None
     if (file := app_config_file(app, namespace)) is not None:
-        if is_supervised(invocation.environ):
+        if is_supervised(invocation.environ) and _has_http_settings(file):
             logger.warning("The supervisor has not read %s, so it ignores [http] there: name the file with -C", file)
         # The file may set the pool, logging and other things that must be known before the app is imported.
         # It may also make this process a supervisor, which must not hold on to the name of its worker.
@@ -406,10 +406,16 @@ def _run(
     return exit_code
 
 
+def _has_http_settings(file: str) -> bool:
+    """Return whether an INI file has settings that only a supervisor uses."""
+    documents = [read_ini(source.text or "") for source in read_files([file], {})]
+    return any(entry.section == "http" for document in documents for entry in document.entries)
+
+
 def _service_warnings(app: App, identity: WorkerIdentity | None) -> Iterable[SettingsWarning]:
     """Return the warnings that only one process of a service logs. A supervisor logs those that need no import."""
     if identity is None:
-        return app.settings.warnings
+        return [*app.settings.warnings, *default_queue_warnings(app)]
     return default_queue_warnings(app) if identity.index == 0 else ()
 
 

@@ -30,7 +30,14 @@ from greenworker.broker.drivers import driver_class_for
 from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.control.command_table import COMMANDS
 from greenworker.control.node import Node
-from greenworker.errors import BrokerError, EncodeError, GreenworkerError, MalformedMessage, StateFolderError
+from greenworker.errors import (
+    BrokerError,
+    EncodeError,
+    GreenworkerError,
+    MalformedMessage,
+    RefusedError,
+    StateFolderError,
+)
 from greenworker.protocol.control_state import to_persisted
 from greenworker.protocol.display import bounded_text
 from greenworker.protocol.message import Envelope
@@ -172,6 +179,11 @@ class Mailbox:
             outgoing = Outgoing(envelope, command.reply_to, REPLY_EXCHANGE, queue, mandatory=False)
             self._publisher.publish([outgoing], REPLY_TIMEOUT)
         except (BrokerError, StateFolderError) as exc:
+            # RabbitMQ refuses a message whose queue is being deleted, as that of a sender which has enough replies is.
+            has_sender_left = isinstance(exc, RefusedError) and exc.temporary
+            if has_sender_left:
+                logger.debug("The sender of %s no longer waits for its reply: %s", command.method, exc)
+                return
             self._drop(f"cannot send the reply to {command.method}: {exc}")
 
 

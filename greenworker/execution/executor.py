@@ -326,7 +326,7 @@ def outcome_of(exc: BaseException, request: Request) -> Outcome:
     if isinstance(exc, Reject):
         return Rejected(shorten(safe_str(exc.reason)), exc.requeue)
     if isinstance(exc, Ignore):
-        return Ignored()
+        return Ignored.of(exc)
     return Failed(exc, traceback_of(exc), expected=isinstance(exc, task.throws))
 
 

@@ -11,7 +11,7 @@ from signal import SIGTERM
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from greenworker.base.records import record
-from greenworker.errors import Reject, Retry, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from greenworker.errors import REPLACED, Reject, Retry, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from greenworker.protocol.results import FAILURE, IGNORED, PENDING, REJECTED, RETRY, REVOKED, SUCCESS
 
 if TYPE_CHECKING:
@@ -128,9 +128,16 @@ class Rejected(Outcome):
 
 @record
 class Ignored(Outcome):
-    """The body raised Ignore: no result is stored."""
+    """The body raised Ignore: no result is stored. ``Task.replace`` raises it too, in Celery and here."""
+
+    is_replaced: bool = False
 
     state = IGNORED
+
+    @classmethod
+    def of(cls, exc: BaseException) -> Ignored:
+        """Return the outcome of a body that has raised this Ignore."""
+        return cls(is_replaced=exc.args == (REPLACED,))
 
 
 @record

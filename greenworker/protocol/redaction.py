@@ -84,6 +84,7 @@ def mask_error(text: str, secrets: Collection[str] = ()) -> str:
 
 def _mask_secret(text: str, secret: str) -> str:
     """Mask a secret as it is, as Python, JSON or a URL escapes it, and where a message has cut it off."""
+    secret = secret[: max(len(text), CUT_SECRET_CHARS) + 1]  # the text cannot have more, and escaping is slow
     data = secret.encode(errors="backslashreplace")
     escaped = repr(secret)[1:-1], repr(data)[2:-1], json.dumps(secret)[1:-1], quote(data), quote_plus(data)
     for form in dict.fromkeys([secret, *escaped]):

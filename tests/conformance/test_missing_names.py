@@ -118,3 +118,12 @@ def test_a_project_without_redis_py_is_told_to_install_it(tmp_path):
     done = run(tmp_path, {}, "worker")
     assert done.returncode == EXIT_CONFIG
     assert "needs redis-py: pip install redis" in done.stderr
+
+
+@pytest.mark.full
+def test_the_own_app_without_packaging_is_told_to_install_it(tmp_path):
+    (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['packaging'] = None\n")
+    (tmp_path / "proj.py").write_text("import greenworker\napp = greenworker.App('a', broker='redis://127.0.0.1:1')\n")
+    done = run(tmp_path, {}, "worker")
+    assert "not installed: packaging" in done.stderr
+    assert "Traceback" not in done.stderr

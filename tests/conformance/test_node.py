@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,8 @@ from typing import Any
 import celery
 import pytest
 
+from greenworker.app.remote.broadcast import Broadcast, asking
+from greenworker.app.services import connect
 from greenworker.control.mailbox import MAX_COMMANDS
 from tests.support.broker.leftovers import leftovers
 from tests.support.polling import wait_until
@@ -125,6 +128,16 @@ def test_celerys_command_line(node: Node) -> None:
     )
     [limited] = json.loads(command_line("control", *to_ours, "rate_limit", "shop.add", "5/s"))
     assert limited == {OURS: {"ok": "new rate limit set successfully"}}
+
+
+def test_a_reply_whose_sender_has_left_is_no_cause_for_a_warning(node: Node) -> None:
+    """As a starting worker does when it has the replies that it needs."""
+    with closing(connect(node.scene.client.settings)) as connection:
+        for number in range(150):
+            with asking(connection, Broadcast("ping", {}), LONG):
+                time.sleep(number % 10 / 5_000)  # so that some replies meet their queue while it is deleted
+    assert node.ours("ping") == {"ok": "pong"}
+    assert "cannot send the reply" not in node.scene.workers[0].output
 
 
 def test_wrong_commands_are_told_to_their_sender(node: Node) -> None:

@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from greenworker.broker.task_stores import RevokeStore, StartLog
     from greenworker.green.base import LoopWaiter
 
+PACKAGES = ("redis", "packaging")  # kombu's transport imports the second, and does not require it
+
 
 class RedisDriver(Driver):
     """See Driver."""
@@ -169,10 +171,11 @@ class RedisDriver(Driver):
 
 
 def _check_package(url: str, section: str) -> None:
-    """Raise an error if redis is not installed. ``section`` is the settings section that ``url`` comes from."""
-    if importlib.util.find_spec("redis") is not None:
+    """Raise an error if a package is missing. ``section`` is the settings section that ``url`` comes from."""
+    missing = [name for name in PACKAGES if importlib.util.find_spec(name) is None]
+    if not missing:
         return
-    needs = "needs a package that is not installed: redis (pip install 'redis>=5' packaging)"
+    needs = f"needs a package that is not installed: {missing[0]} (pip install 'redis>=5' packaging)"
     if section == "results":
         raise SettingsError([f"[results] url: a store in Redis {needs}"])
     raise BrokerError(f"{section} {mask_url(url)}: its transport {needs}")

@@ -107,8 +107,8 @@ def describe(request: Request, outcome: Outcome, *, shows_value: bool = True) ->
             text = f"rejected its message, which is requeued: {reason}"
         case Rejected(reason):
             text = f"rejected its message: {reason}"
-        case Ignored():
-            text = "asked to be ignored"
+        case Ignored(is_replaced):
+            text = "has replaced itself" if is_replaced else "asked to be ignored"
         case Revoked():
             text = _describe_revoked(request, outcome)
         case Requeued(at_checkpoint=True):

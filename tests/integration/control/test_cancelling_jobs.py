@@ -85,6 +85,7 @@ def test_without_terminate_the_running_parts_finish(job):
 def test_a_task_that_has_replaced_itself_stops_by_its_id_alone(job, depth):
     task_id = job.step("fan_out", 6, depth).delay().id
     job.wait_for(SLOTS)
+    job.scene.workers[0].wait_for_line(rf"{task_id}\] has replaced itself")
     job.scene.client.control.terminate(task_id)
     job.assert_revoked(task_id)
     assert (len(job.lines("start")), job.lines("end")) == (SLOTS, [])

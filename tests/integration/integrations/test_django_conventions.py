@@ -212,9 +212,11 @@ def test_a_supervisor_from_a_flag_reads_the_apps_ini_file(site: Site, flags: str
         assert "has not read" not in worker.output
 
 
-def test_without_manage_py_the_log_says_that_the_supervisor_needs_the_file(site: Site) -> None:
-    with Worker(site.folder, launcher=["sh", "-c", 'exec "$0" -m greenworker worker --processes 1']) as worker:
-        worker.wait_for_line("has not read .*worker.ini.* name the file with -C")
+@pytest.mark.parametrize("ini", [{"http": {"listen": "127.0.0.1:0"}}, pytest.param({}, marks=pytest.mark.full)])
+def test_without_manage_py_the_log_says_if_the_supervisor_needs_the_file(site: Site, ini: dict) -> None:
+    launcher = ["sh", "-c", 'exec "$0" -m greenworker worker --processes 1']
+    with Worker(site.folder, launcher=launcher, ini=ini) as worker:
+        assert bool(re.search("has not read .*worker.ini.* name the file with -C", worker.output)) == bool(ini)
 
 
 def test_invalid_options_stop_a_command_but_a_failed_import_does_not(site: Site) -> None:

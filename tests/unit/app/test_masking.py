@@ -5,6 +5,7 @@ from __future__ import annotations
 import builtins
 import json
 import sys
+import tracemalloc
 from urllib.parse import urlencode
 
 import pytest
@@ -110,3 +111,15 @@ def test_printed_events_are_masked():
 def test_a_secret_is_masked_however_an_error_escapes_or_cuts_it(secret):
     forms = urlencode({"k": secret}), json.dumps(secret), repr(secret.encode()), f"{secret:.200}..."
     assert mask_error(" ".join(forms), [secret]) == """k=*** "***" b'***' ***..."""
+
+
+def test_only_as_much_of_a_large_secret_is_escaped_as_the_error_could_repeat():
+    secret = "".join(f"{number} /" for number in range(400_000))
+    tracemalloc.start()
+    try:
+        masked = mask_error(f"refused: {secret[:100]}, and {urlencode({'q': secret[:50]})}", [secret])
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert masked == "refused: ***, and q=***"
+    assert peak < len(secret) / 10

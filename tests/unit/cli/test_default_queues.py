@@ -54,3 +54,20 @@ def test_a_native_app(state, text, count):
     app.task(post)
     app.use_settings(load_settings(config_files=[state / "a.ini"]))
     assert len(list(default_queue_warnings(app))) == count
+
+
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [
+        ("", 1),
+        ("[worker]\nqueues = main", 0),
+        ("[worker]\nqueues = ledger", 0),
+        ("[route *]\nqueue = celery", 0),
+    ],
+)
+def test_a_default_queue_that_the_only_worker_does_not_consume(state, text, count):
+    (state / "a.ini").write_text(f"[task]\ndefault_queue = main\n{text}")
+    app = App("shop", set_as_current=False)
+    app.task(post)
+    app.use_settings(load_settings(config_files=[state / "a.ini"]))
+    assert ["queues = main" in each.fix for each in default_queue_warnings(app)] == [True] * count
