@@ -131,7 +131,7 @@ def test_celerys_command_line(node: Node) -> None:
 
 
 def test_a_reply_whose_sender_has_left_is_no_cause_for_a_warning(node: Node) -> None:
-    """As a starting worker does when it has the replies that it needs."""
+    """As a starting worker does when it has enough replies. RabbitMQ 4 refuses the others, and 3 drops them."""
     with closing(connect(node.scene.client.settings)) as connection:
         for number in range(150):
             with asking(connection, Broadcast("ping", {}), LONG):
