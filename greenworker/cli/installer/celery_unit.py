@@ -25,6 +25,10 @@ from greenworker.settings.ini import read_ini
 from greenworker.settings.kinds import MAX_DURATION
 
 type Values = dict[tuple[str, str], str]
+type Line = tuple[str, str, str]  # its section, key and value
+
+SPECIFIER = re.compile(r"%[A-Za-z]")  # unlike the end of CPUQuota=150%
+DEPENDENCIES = ("After", "Wants", "Requires", "RequiresMountsFor")  # systemd lets no drop-in empty these
 
 # Lines that mean the same in the new unit
 COPIED_KEYS = re.compile(
@@ -50,7 +54,7 @@ LEFT_OUT = {
 
 def add_unit(plan: ServicePlan, name: str) -> None:
     """Add the user, directory, environment and flags of a unit to ``plan``. Raise UsageError if it runs no worker."""
-    require_systemd()
+    require_systemd("--from asks systemd about the unit, so run it on that unit's machine")
     require_root()
     unit = OldUnit(name)
     commands, others = find_commands(unit)
@@ -67,10 +71,10 @@ def add_unit(plan: ServicePlan, name: str) -> None:
 
 
 def _add_unit_lines(plan: ServicePlan, unit: OldUnit) -> None:
-    lines = unit.lines()
+    lines = _without_emptied(unit.lines())
     unknown = []
     for section, key, value in lines:
-        is_literal = value and "%" not in value  # a specifier or a reset would mean something else in the new unit
+        is_literal = not SPECIFIER.search(value)  # which would mean something else in the new unit
         if COPIED_KEYS.fullmatch(key) and section in plan.unit and is_literal:
             plan.unit[section].append(f"{key}={value}")
         elif not REPLACED_KEYS.fullmatch(key):
@@ -88,6 +92,17 @@ def _add_unit_lines(plan: ServicePlan, unit: OldUnit) -> None:
             "There, $RUNTIME_DIRECTORY also names the service's own directory."
         )
         plan.restart_after_old_unit = True
+
+
+def _without_emptied(lines: Sequence[Line]) -> list[Line]:
+    """Return the lines that are in force. An empty value, as in a drop-in, undoes the earlier lines of its key."""
+    kept: list[Line] = []
+    for section, key, value in lines:
+        if value:
+            kept.append((section, key, value))
+        elif key not in DEPENDENCIES:
+            kept = [each for each in kept if each[:2] != (section, key)]
+    return kept
 
 
 def add_commands(plan: ServicePlan, unit: str, commands: Sequence[OldCommand]) -> None:

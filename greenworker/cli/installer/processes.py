@@ -53,10 +53,10 @@ class UnitState:
         return self.active == "active" and self.status.startswith(WAITING_FOR_BROKER)
 
 
-def require_systemd() -> None:
+def require_systemd(advice: str = "--dry-run works without it") -> None:
     """Raise UsageError unless the machine runs systemd."""
     if not Path("/run/systemd/system").is_dir():  # see sd_booted(3)
-        raise UsageError("expected a machine that runs systemd, and this one does not. --dry-run works without it")
+        raise UsageError(f"expected a machine that runs systemd, and this one does not. {advice}")
 
 
 def require_root() -> None:

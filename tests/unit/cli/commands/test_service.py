@@ -5,12 +5,14 @@ import pwd
 import shlex
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from greenworker.cli import main
 from greenworker.cli.installer import celery_unit, files, plan, texts
 from greenworker.cli.installer.old_workers import OldCommand
+from greenworker.errors import UsageError
 from greenworker.settings import load_settings
 from greenworker.settings.environment_file import read_variables
 from greenworker.settings.ini import SourceFile
@@ -243,3 +245,29 @@ def test_named_workers_get_the_projects_own_queues(from_unit, tmp_path):
     preview = from_unit("multi start a b -A proj", project=None)
     assert [each.queues for each in preview.settings.workers.values()] == [("main",), ("main",)]
     assert "concurrency" not in preview.files["shop.ini"]
+
+
+def test_the_lines_of_an_old_unit_are_copied_as_systemd_reads_them():
+    lines = [
+        ("Unit", "After", "redis.service"),
+        ("Service", "CPUQuota", "150%"),
+        ("Service", "MemoryMax", "1G"),
+        ("Service", "SupplementaryGroups", "old"),
+        ("Service", "LoadCredential", "key:%h/key"),
+        ("Unit", "After", ""),  # a drop-in follows
+        ("Service", "MemoryMax", ""),
+        ("Service", "SupplementaryGroups", ""),
+        ("Service", "SupplementaryGroups", "new"),
+    ]
+    unit = SimpleNamespace(name="celery.service", lines=lambda: lines, properties={"RuntimeDirectory": []})
+    service = plan.ServicePlan("shop")
+    celery_unit._add_unit_lines(service, unit)
+    assert service.unit == {"Unit": ["After=redis.service"], "Service": ["CPUQuota=150%", "SupplementaryGroups=new"]}
+    [note] = service.notes
+    assert note.startswith("Left out these lines of celery.service: LoadCredential=.")
+
+
+@pytest.mark.skipif(Path("/run/systemd/system").is_dir(), reason="this machine runs systemd")
+def test_from_without_systemd_does_not_advise_a_dry_run():
+    with pytest.raises(UsageError, match="run it on that unit's machine"):
+        celery_unit.add_unit(plan.ServicePlan("shop"), "celery.service")
