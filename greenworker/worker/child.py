@@ -121,6 +121,7 @@ def serve_child(worker: WorkController, index: int, jobs: int, reports: int, *ca
                 child.call(job)
             else:
                 child.run_in_context(Job.unflatten(*job))
+            del job  # or it would still take memory while the next one arrives
     child.stop()
     job_socket.close()
 
@@ -249,6 +250,7 @@ class ChildWorker:
         flush_streams()
         result = result._replace(outcome=outcome, state=state)
         self.send(ReportKind.DONE, result.flatten(), plain=type(outcome) is Succeeded)
+        request.run = None  # with this cycle, the arguments of a dozen tasks would wait for a garbage collection
 
     def _execute(self, job: Job, request: Request) -> JobResult:
         run = request.run = self._current = ChildRun(self, job, request)

@@ -67,6 +67,12 @@ def test_doctor_distinguishes_cpu_bound_from_waiting_tasks(open_scene: OpenScene
     assert tasks["tests.block_in_c"]["suits"] != "process"
 
 
+def test_a_child_frees_the_arguments_of_a_task_without_a_garbage_collection(scene: Scene) -> None:
+    counts = max((scene.run("references", ["large"]) for _ in range(4)), key=len)
+    assert len(counts) > 1
+    assert len(set(counts)) == 1
+
+
 def test_unpicklable_exception_is_reported(scene: Scene) -> None:
     failed = scene.call("fail")
     assert "order 7: out of stock" in str(failed.get(timeout=20, propagate=False))

@@ -9,6 +9,7 @@ import queue
 import signal
 import socket
 import subprocess
+import sys
 import threading
 import time
 from pathlib import Path
@@ -29,6 +30,7 @@ else:
 
 MADE_AT_IMPORT = queue.Queue()
 kept = []
+arguments = [[]]  # nothing else refers to the first
 
 
 @signals.worker_process_init.connect
@@ -105,6 +107,14 @@ def compute(self, seconds):
 def block_in_c(self, seconds):
     ctypes.CDLL(None).usleep(int(seconds * 1e6))
     return os.getpid()
+
+
+@task
+def references(self, argument):
+    """Return the numbers of references to the arguments of this process's earlier runs."""
+    counts = [sys.getrefcount(each) for each in arguments]
+    arguments.append(argument)
+    return counts
 
 
 @task
