@@ -105,13 +105,16 @@ class CallGate:
             return False
         return not self.spares_others or self._run() is not None
 
-    def wait(self, host: str, *, counts_as_running: bool = True) -> Turn:
-        """Wait for a turn at a host that ``is_limited``. Raise ConnectionAbortedError if the worker ends first."""
+    def wait(self, host: str, *, counts_as_running: bool = True, event: Any = None) -> Turn:
+        """Wait for a turn at a host that ``is_limited``. Raise ConnectionAbortedError if the worker ends first.
+
+        ``event`` takes the place of a new ``threading.Event``.
+        """
         turn = Turn(self, self._next_number())
         message = self._prepare(turn.number, host, counts_as_running)
 
         def wait_in_hub() -> None:
-            granted = threading.Event()
+            granted = event or threading.Event()
             self._ask(message, granted.set)
             granted.wait()
 
