@@ -14,6 +14,9 @@ from tests.support.worker import REPOSITORY
 CALLS = "integration/calls/test_observed_calls.py::test_answers_are_classified"
 STREAMS = "integration/calls/test_streamed_calls.py::test_a_call_ends_with_its_body_and_fails_only_if_that_is_lost"
 REFUSALS = "integration/calls/test_services.py::test_refusals_are_seen_and_calls_are_unchanged"
+HOSTS = (
+    "integration/limits/test_host_limits.py::test_the_parallel_calls_of_tasks_and_children_count_until_their_bodies_end"
+)
 DRIVERS = "integration/integrations/test_database_drivers.py"
 POOLS = f"{DRIVERS}::test_backlog_waits_for_connection_pool_and_exhausted_pool_is_logged_once[gevent]"
 HABITS = "integration/celery_compat/test_prefork_habits.py"
@@ -45,6 +48,7 @@ TESTS = {
         f"{SESSIONS}::test_tasks_wait_when_the_server_refuses_connections",
         "integration/celery_compat/test_project_state.py::test_tasks_see_same_state_as_under_prefork",
     ],
+    "geventhttpclient": [f"{HOSTS}[gevent-geventhttpclient]"],
     "grpcio": [f"{DRIVERS}::test_grpcio[]"],
     "httpx": [f"{CALLS}[httpx]", f"{CALLS}[async_httpx]", f"{STREAMS}[httpx]", f"{STREAMS}[async_httpx]", *SHARING],
     "httpx2": [f"{CALLS}[httpx2]", f"{STREAMS}[httpx2]", *SHARING],

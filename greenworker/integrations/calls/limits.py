@@ -12,15 +12,18 @@ from __future__ import annotations
 
 import queue
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from greenworker.base.retry_after import MAX_RETRY_AFTER, parse_retry_after
 from greenworker.broker.limits.calls.gate import CallGate, Turn
+from greenworker.broker.limits.calls.unread import Reading
+from greenworker.green.backends import is_patched
 from greenworker.green.patching import call_when_imported
 from greenworker.integrations.calls.aiohttp import session_host
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
@@ -34,11 +37,11 @@ OVERLOADED = (429, 503)  # the statuses whose Retry-After concerns all calls to 
 TURN = "_greenworker_turn"  # an attribute of a connection or a response
 SERVER = "_greenworker_limited_server"  # of an SMTP connection, like the next
 HAS_SENT = "_greenworker_has_sent"
+READING = "_greenworker_reading"  # of a response of geventhttpclient
 # They call through compiled code, or have their own implementation of their protocol.
 UNLIMITED_CLIENTS = (
     "aiosmtplib",
     "curl_cffi",
-    "geventhttpclient",
     "grpc",
     "grpclib",
     "primp",
@@ -53,6 +56,7 @@ class Limits:
 
     gate: CallGate | None = None
     admitted: set[int] = set()  # noqa: RUF012 - the ids of httpx's requests that have their turn
+    by_socket: WeakKeyDictionary[Any, Turn] = WeakKeyDictionary()  # noqa: RUF012 - gevent's take no attributes
 
 
 def watch_unlimited_clients(gate: CallGate) -> None:
@@ -61,14 +65,14 @@ def watch_unlimited_clients(gate: CallGate) -> None:
         call_when_imported(module, partial(gate.report_unlimited, module))
 
 
-def _wait(host: str | None, *, counts_as_running: bool = True) -> Turn | None:
+def _wait(host: str | None, *, counts_as_running: bool = True, event: Any = None) -> Turn | None:
     """``host`` is None if a call's address is invalid, which its client reports."""
     gate = Limits.gate
     if gate is None or host is None or not gate.is_limited(host):
         return None
     timing = CallTiming(host)
     try:
-        return gate.wait(host, counts_as_running=counts_as_running)
+        return gate.wait(host, counts_as_running=counts_as_running, event=event)
     finally:
         timing.end()
 
@@ -147,7 +151,7 @@ def _getresponse(original: Method, connection: Any, /, *args: Any, **kwargs: Any
         _end_with_status(turn, response.status, response.headers)
     else:
         _give(response, turn)
-        turn.note_answer(follow_file(response.fp))
+        turn.note_answer(follow_file(getattr(response, "fp", None)))  # geventhttpclient.httplib has none
     return response
 
 
@@ -408,6 +412,73 @@ def install_aiohttp() -> None:
         MethodHook("ClientSession", "_request", _session_request, ("method", "str_or_url")),
         MethodHook("BaseConnector", "connect", _connect, ("req",)),
         MethodHook("ClientResponse", "start", _start_response, ("connection",)),
+    )
+
+
+# --- geventhttpclient: each attempt takes a socket from its host's pool, and gives it back when its response ends
+
+
+def _get_socket(original: Method, pool: Any, /) -> Any:
+    turn = _wait(host_name(pool._request_host, pool._request_port), event=_event_for_gevent())
+    try:
+        sock = original(pool)
+    except BaseException:
+        _end(turn)
+        raise
+    if turn is not None:
+        Limits.by_socket[sock] = turn
+    return sock
+
+
+def _event_for_gevent() -> Any:
+    """In an unpatched process, threading's event would also stop the greenlets whose calls this one waits for."""
+    if is_patched():
+        return None
+    from greenworker.green.gevent_event import GeventEvent  # lazy: other projects do not load gevent
+
+    return GeventEvent()
+
+
+def _give_back_socket(original: Method, pool: Any, /, sock: Any) -> Any:
+    turn = Limits.by_socket.pop(sock, None)
+    try:
+        return original(pool, sock)
+    finally:
+        _end(turn)
+
+
+def _read_head(original: Method, response: Any, /, sock: Any, *args: Any, **kwargs: Any) -> None:
+    turn = Limits.by_socket.pop(sock, None)  # first, because a short response gives its socket back at once
+    try:
+        original(response, sock, *args, **kwargs)
+    except BaseException:
+        _end(turn)
+        raise
+    if turn is None:
+        return
+    if response.message_complete or response.status_code >= FIRST_ERROR:
+        pauses = response.info().getlist("Retry-After")  # ``get`` returns a list if the header is repeated
+        _end_with_status(turn, response.status_code, {"Retry-After": next(iter(pauses), None)})
+    else:
+        Limits.by_socket[sock] = turn
+        reading = Reading()
+        setattr(response, READING, reading)
+        turn.note_answer(reading)
+
+
+def _receive_block(original: Method, response: Any, /, *args: Any, **kwargs: Any) -> Any:
+    with getattr(response, READING, None) or nullcontext():
+        return original(response, *args, **kwargs)
+
+
+def install_geventhttpclient() -> None:
+    install_hooks(
+        "geventhttpclient.response",
+        MethodHook("ConnectionPool", "get_socket", _get_socket),
+        MethodHook("ConnectionPool", "return_socket", _give_back_socket, ("sock",)),
+        MethodHook("ConnectionPool", "release_socket", _give_back_socket, ("sock",)),
+        MethodHook("HTTPSocketPoolResponse", "__init__", _read_head, ("sock",)),
+        MethodHook("HTTPSocketResponse", "_receive", _receive_block),
     )
 
 

@@ -12,7 +12,9 @@ from uuid import uuid4
 
 import pytest
 
+from greenworker.broker.limits.calls.unread import UNREAD_AFTER
 from greenworker.errors import EXIT_CONFIG
+from tests.support import speed
 from tests.support.celery_compat.celery_versions import install, packages
 from tests.support.execution.advice import sections_of, switched_on
 from tests.support.polling import wait_until
@@ -21,7 +23,17 @@ from tests.support.scene import BROKERS, OpenScene, Scene
 from tests.support.servers.counting import CountingMailServer, CountingServer
 from tests.support.worker import REPOSITORY, Worker, run
 
-CLIENTS = ["requests", "urllib", "urllib3", "httpx", "httpx2", "httpx-async", "aiohttp", "to_thread"]
+CLIENTS = [
+    "requests",
+    "urllib",
+    "urllib3",
+    "httpx",
+    "httpx2",
+    "httpx-async",
+    "aiohttp",
+    "to_thread",
+    "geventhttpclient",
+]
 FULL = pytest.mark.full
 places = pytest.mark.parametrize("place", ["green", "child"])
 
@@ -73,9 +85,15 @@ def outcomes(scene: Scene, ids: list[str]) -> list[Any]:
     return [scene.client.AsyncResult(each).get(timeout=60, propagate=False) for each in ids]
 
 
+def skip_gevent_under_eventlet(site: Site, client: str) -> None:
+    if (site.pool, client) == ("eventlet", "geventhttpclient"):
+        pytest.skip("gevent's sockets block eventlet's hub")
+
+
 @pytest.mark.parametrize("client", CLIENTS)
 def test_the_parallel_calls_of_tasks_and_children_count_until_their_bodies_end(site: Site, client: str, tag) -> None:
     """The last calls wait for longer than their timeout."""
+    skip_gevent_under_eventlet(site, client)
     url = f"{site.two.url}/{tag}/stream/0.25"
     ids = [each for place in ("green", "child") for each in site.scene.send(place, "in_parallel", client, url, 8, 1.5)]
     assert outcomes(site.scene, ids) == [["ok"] * 8] * 2
@@ -83,8 +101,10 @@ def test_the_parallel_calls_of_tasks_and_children_count_until_their_bodies_end(s
 
 
 @places
-def test_a_rate_spaces_the_calls(site: Site, place: str, tag: str) -> None:
-    site.scene.run(place, "in_parallel", "urllib", f"{site.paced.url}/{tag}/slow/0", 21)
+@pytest.mark.parametrize("client", ["urllib", "geventhttpclient"])
+def test_a_rate_spaces_the_calls(site: Site, place: str, client: str, tag: str) -> None:
+    skip_gevent_under_eventlet(site, client)
+    site.scene.run(place, "in_parallel", client, f"{site.paced.url}/{tag}/slow/0", 21)
     starts = site.paced.counts.starts[tag]
     assert len(starts) == 21
     assert starts[-1] - starts[0] > 0.7
@@ -121,9 +141,11 @@ def test_each_retry_of_an_aiohttp_middleware_counts_for_the_rate(site: Site, pla
 
 
 @places
-def test_a_redirect_of_aiohttp_counts_for_its_own_host(site: Site, place: str, tag: str) -> None:
+@pytest.mark.parametrize("client", ["aiohttp", "geventhttpclient"])
+def test_a_redirect_counts_for_its_own_host(site: Site, place: str, client: str, tag: str) -> None:
+    skip_gevent_under_eventlet(site, client)
     url = f"{site.paced.url}/{tag}/redirect/0?{site.two.url}/{tag}/stream/0.4"
-    assert site.scene.run(place, "in_parallel", "aiohttp", url, 4) == ["ok"] * 4
+    assert site.scene.run(place, "in_parallel", client, url, 4) == ["ok"] * 4
     assert site.two.counts.peaks[tag] == 2
 
 
@@ -199,8 +221,9 @@ def test_a_run_may_open_more_streams_than_the_limit_before_it_reads(site: Site, 
 
 @FULL
 @places
-@pytest.mark.parametrize("client", ["requests", "httpx", "aiohttp"])
+@pytest.mark.parametrize("client", ["requests", "httpx", "aiohttp", "geventhttpclient"])
 def test_slow_streams_that_are_being_read_stay_within_the_limit(site: Site, place: str, client: str, tag) -> None:
+    skip_gevent_under_eventlet(site, client)
     assert site.scene.run(place, "in_parallel", client, f"{site.two.url}/{tag}/stream/4", 3) == ["ok"] * 3
     assert site.two.counts.peaks[tag] == 2
 
@@ -209,6 +232,14 @@ def test_slow_streams_that_are_being_read_stay_within_the_limit(site: Site, plac
 def test_errors_that_a_task_keeps_unread_do_not_count(site: Site, place: str, tag: str) -> None:
     with CountingServer(capacity=0) as refusing:
         assert site.scene.run(place, "keep_errors", f"{refusing.url}/{tag}/slow/0", 20) == [429] * 20
+
+
+@places
+@pytest.mark.parametrize(("action", "ending"), [("stream/0.01", "read"), ("stream/1", "release"), ("fail/0", "")])
+def test_a_kept_response_of_geventhttpclient_stops_counting(site: Site, place: str, action, ending, tag) -> None:
+    skip_gevent_under_eventlet(site, "geventhttpclient")
+    seconds = site.scene.run(place, "keep_gevent_responses", f"{site.two.url}/{tag}/{action}", 5, ending)
+    speed.at_most(seconds, UNREAD_AFTER, "seconds for five calls")
 
 
 @places

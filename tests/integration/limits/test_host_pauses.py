@@ -70,7 +70,10 @@ def site(request, open_module_scene):
 
 @pytest.mark.parametrize(
     ("client", "place"),
-    [("requests", "child"), *((each, "green") for each in ("requests", "urllib", "httpx", "httpx-async", "aiohttp"))],
+    [
+        *((each, "child") for each in ("requests", "geventhttpclient")),
+        *((each, "green") for each in ("requests", "urllib", "httpx", "httpx-async", "aiohttp", "geventhttpclient")),
+    ],
 )
 def test_a_refusal_holds_the_next_call(site, client, place):
     refused_at = site.refuse(site.own, client, place)

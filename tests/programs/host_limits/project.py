@@ -73,6 +73,9 @@ def get(client, url, timeout=20):
             return requests.get(url, timeout=timeout).text
         case "httpx" | "httpx2" | "niquests":
             return importlib.import_module(client).get(url, timeout=timeout).text
+        case "geventhttpclient":
+            with importlib.import_module(client).UserAgent(network_timeout=timeout) as agent:
+                return agent.urlopen(url).content.decode()
         case "urllib3":
             return urllib3.PoolManager().request("GET", url, timeout=urllib3.Timeout(total=timeout)).data.decode()
     with urllib.request.urlopen(url, timeout=timeout) as response:
@@ -98,6 +101,8 @@ def in_parallel(client, url, count, timeout=20):
 
     if client in ("aiohttp", "httpx-async", "niquests-async", "to_thread"):
         return asyncio.run(gather())
+    if client == "geventhttpclient":
+        return importlib.import_module("gevent.pool").Group().map(partial(get, client, timeout=timeout), [url] * count)
     with ThreadPoolExecutor(count) as threads:
         return list(threads.map(partial(get, client, timeout=timeout), [url] * count))
 
@@ -208,6 +213,18 @@ def keep_broken_streams(url, count):
             for _ in range(count)
         ]
         return {type(each.exception()).__name__ for each in calls}.pop()
+
+
+def keep_gevent_responses(url, count, ending):
+    """Return the seconds that the calls took. Nothing but ``ending`` ends their turns, since all is kept."""
+    client = importlib.import_module("geventhttpclient").HTTPClient.from_url(url, concurrency=count)
+    began = time.monotonic()
+    for _ in range(count):
+        response = client.get(url)
+        KEPT.append(response)
+        if ending:
+            getattr(response, ending)()
+    return time.monotonic() - began
 
 
 def get_from_blocking_pool(url):
