@@ -20,6 +20,7 @@ from benchmarks import (
     rates,
     scale_out,
     scraping,
+    senders,
     slow_calls,
     streams,
     waiting,
@@ -58,6 +59,7 @@ CELERY_THREADS, THREAD_SAFE = "celery (-P threads -c N)", "greenworker (--thread
 GRAPH_THREADS, GRAPH_THREAD_SAFE = "celery (LangGraph, -P threads)", "greenworker (LangGraph, --thread-safe)"
 TWO_CHILDREN, PREFORK_2 = "greenworker (--children 2)", "celery (-c 2)"
 BROKERS = {"RabbitMQ": "rabbitmq", "Redis": "redis", "the embedded broker": "embedded"}
+SENDER = "greenworker (sender)"  # not in .venv, where redis-py and kombu find more to import
 ON_POSTGRESQL = "greenworker (PostgreSQL)"
 POSTGRESQL_PEERS = {"pgqueuer": 1.0, "procrastinate": 0.1, "django-tasks-db": 0.1}  # the most of their CPU time
 STREAMING = "greenworker (streams)"
@@ -361,9 +363,8 @@ def reuse_goal(cell: str, client: str, other_client: str, least: float) -> Goal:
     return Goal(text, ratio(reusing, other, fan_out.RATE), least=least)
 
 
-def cost_goal(other: str, most: float) -> Goal:
-    """The CPU time of a delivery with a shared PoolManager, over that of another worker."""
-    client = "urllib3.PoolManager"
+def cost_goal(other: str, most: float, client: str = "urllib3.PoolManager") -> Goal:
+    """The CPU time of a delivery with a shared client, over that of another worker."""
     ours, theirs = (f"{name} ({client}, {FAN_OUT_SLOTS['fan-out'][client][name]})" for name in (OURS, other))
     return Goal(f"times the CPU time of {other}, for {client}", ratio(ours, theirs, fan_out.DELIVERY_CPU), most=most)
 
@@ -374,6 +375,7 @@ CELLS = {
         "HTTPS deliveries from one core to 100 hosts",
         cost_goal(BARE_POOL, most=1.2),
         cost_goal("dramatiq", most=0.9),
+        cost_goal("dramatiq", most=0.9, client="geventhttpclient"),
         reuse_goal("fan-out", "requests.post", "requests.Session", least=0.85),
         reuse_goal("fan-out", "httpx.post", "requests.Session", least=0.85),
         reuse_goal("fan-out", "httpx.Client", "requests.Session", least=0.85),
@@ -616,6 +618,13 @@ CELLS = {
         partial(rates.sent_tasks, way="calls", emptied=False),
         (OURS, "celery", SENDERS_FLOOR),
         beats("celery", "Celery's client", 3, SENDERS_FLOOR),
+    ),
+    "send-redis": Cell(
+        "Single calls of a sender on Redis",
+        senders.calls,
+        (SENDER, "celery", "dramatiq", "taskiq", "arq"),
+        (Goal("times the CPU time of dramatiq", ratio(SENDER, "dramatiq", senders.CALL_CPU), most=1),),
+        note="Taskiq's client makes 500 calls at a time. Each start includes the imports of the benchmark's app.",
     ),
     "bulk": Cell(
         "`bulk` of 1,000 confirmed calls, against Celery's `apply_async` from 50 greenlets",

@@ -118,6 +118,7 @@ FAN_OUT_SLOTS = {
             "dramatiq": 1_100,
             BARE_POOL: 1_000,
         },
+        "geventhttpclient": {"greenworker": 1_300, LIMITING: 1_300, "dramatiq": 1_300},
         "aiohttp": {"taskiq": 1_300},
     },
     "fan-out-one-host": {
@@ -129,6 +130,7 @@ FAN_OUT_SLOTS = {
     "fan-out-hosts": {
         "requests.post": {"greenworker": 225, REUSING: 225, "celery": 80},
         "urllib3.PoolManager": {"greenworker": 1_050, "celery": 600},
+        "geventhttpclient": {"greenworker": 1_350, "dramatiq": 1_350},
         "aiohttp": {"taskiq": 1_350},
     },
     "fan-out-5000": {
@@ -308,6 +310,7 @@ CONTENDERS = {
         tasks=300,
     ),
     "saq": Contender(environment="saq", command="saq benchmarks.apps.saq.settings --quiet", app="saq", tasks=10_000),
+    "greenworker (sender)": replace(_GREENWORKER, environment="greenworker-lean", package="greenworker"),
     "greenworker (PostgreSQL)": replace(_GREENWORKER, app="greenworker_bulk", tasks=50_000),
     "pgqueuer": Contender(
         "pgqueuer",

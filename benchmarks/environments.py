@@ -26,7 +26,7 @@ CONDA = "+conda"
 FOLDER = REPOSITORY / ".bench"
 DJANGO = ("django", "psycopg[binary]", "requests", "httpx")
 # Not the extra "redis", which may refuse the version in .venv
-FOR_COMMITS = ("packaging", "redis", "django-tasks", "aiohttp", *DJANGO)
+FOR_COMMITS = ("packaging", "redis", "django-tasks", "aiohttp", "geventhttpclient", *DJANGO)
 WITH_OPENAI = f"{OWN}-openai"  # Celery runs there too, so that both workers load the same packages
 WITH_LANGGRAPH = f"{OWN}-langgraph"  # likewise
 REQUIREMENTS = {
@@ -35,7 +35,7 @@ REQUIREMENTS = {
     "celery-eventlet": ("celery[redis]", "eventlet"),
     "celery-django": ("celery[redis]", "gevent", "psycopg-pool", *DJANGO),
     "django-tasks-db": ("django-tasks-db[compat]", "psycopg[binary]"),
-    "dramatiq": ("dramatiq[gevent,rabbitmq,redis]", "requests"),
+    "dramatiq": ("dramatiq[gevent,rabbitmq,redis]", "requests", "geventhttpclient"),
     "huey": ("huey", "gevent", "redis"),
     "pgqueuer": ("pgqueuer[asyncpg]", "uvloop"),
     "procrastinate": ("procrastinate", "psycopg[binary]"),

@@ -6,11 +6,13 @@ A delivery that got status 200 counts as ended. Any other is noted, and not repe
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import ssl
 from collections.abc import Callable
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any
+from urllib.parse import urlsplit, urlunsplit
 
 from benchmarks.work import tally
 
@@ -24,6 +26,8 @@ CONNECTIONS_TO_A_HOST = SLOTS if os.environ["BENCH_HOSTS"] == "1" else 50
 
 def make_post() -> Callable[[str], int]:
     """Return a function that posts to a URL, and returns the status."""
+    if CLIENT == "geventhttpclient":
+        return make_gevent_post()
     if CLIENT == "urllib3.PoolManager":
         import urllib3
 
@@ -46,6 +50,33 @@ def make_post() -> Callable[[str], int]:
             session.mount("https://", requests.adapters.HTTPAdapter(MAX_HOSTS, CONNECTIONS_TO_A_HOST))
             post = session.post
     return lambda url: post(url, json=BODY, timeout=TIMEOUT).status_code
+
+
+def make_gevent_post() -> Callable[[str], int]:
+    """The same for geventhttpclient, as docs/how-to/http-clients.md uses it."""
+    from geventhttpclient import HTTPClient
+
+    shared_context = cache(ssl.create_default_context)
+
+    @lru_cache(MAX_HOSTS)
+    def client_of(origin: str) -> HTTPClient:
+        return HTTPClient.from_url(
+            origin,
+            concurrency=CONNECTIONS_TO_A_HOST,
+            connection_timeout=TIMEOUT,
+            network_timeout=TIMEOUT,
+            ssl_context_factory=shared_context,
+        )
+
+    def post(url: str) -> int:
+        parts = urlsplit(url)
+        client = client_of(f"{parts.scheme}://{parts.netloc}")
+        target = urlunsplit(("", "", parts.path, parts.query, ""))
+        with client.post(target, json.dumps(BODY), {"Content-Type": "application/json"}) as response:
+            response.read(65_536)
+            return response.status_code
+
+    return post
 
 
 def deliver_blocking(url: str) -> None:
