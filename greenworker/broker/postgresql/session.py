@@ -17,7 +17,7 @@ from greenworker.broker.postgresql.publishing import announce
 from greenworker.broker.postgresql.server import IDENTITY, Database
 from greenworker.broker.postgresql.values import TextArray, number_array
 from greenworker.broker.sql.content import MAX_PRIORITY
-from greenworker.broker.sql.store import CLAIM_BYTES, ClaimedMessage, parse_tag
+from greenworker.broker.sql.store import CLAIM_BYTES, ClaimedMessage
 from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
@@ -289,7 +289,7 @@ class KombuSession:
 
 def tag_arrays(tags: Sequence[str]) -> dict[str, Any]:
     """Return the ``ids`` and ``attempts`` of delivery tags, as parameters."""
-    ids, attempts = zip(*map(parse_tag, tags), strict=True)
+    ids, attempts = zip(*[tag.split(".") for tag in tags], strict=True)  # as text: an id has 35 digits
     return {"ids": number_array(ids), "attempts": number_array(attempts)}
 
 

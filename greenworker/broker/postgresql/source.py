@@ -46,6 +46,7 @@ class PostgresSource(SqlSource):
     """It closes ``database``."""
 
     batch_size = 200
+    calls_yield = True
 
     def __init__(
         self,
@@ -182,7 +183,7 @@ class PostgresSource(SqlSource):
 
     def _accepts(self, row: ClaimedMessage, envelope: Envelope) -> bool:
         """Keep to one delivery for a tag. With two, settling either would take the message from the other."""
-        if self._tags.get(row.id) != row.tag:
+        if row.id not in self._tags or self._tags[row.id] != row.tag:
             return True
         self._claimed_again.add(row.tag)
         return False

@@ -22,7 +22,7 @@ class TextArray(tuple[str, ...]):
     __slots__ = ()
 
 
-def number_array(numbers: Iterable[int]) -> str:
+def number_array(numbers: Iterable[int | str]) -> str:
     """Return a parameter for an array of integers."""
     return "{" + ",".join(map(str, numbers)) + "}"
 

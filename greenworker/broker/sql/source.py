@@ -124,6 +124,7 @@ class SqlSource(Source):
     """The base of the sources. ``location`` identifies the database."""
 
     batch_size: int  # the most messages that one transaction claims, and the most that it settles
+    calls_yield = False  # whether other green threads run during each transaction
     store_errors: tuple[type[Exception], ...] = (OSError, BrokerError, StateFolderError)
 
     def __init__(
@@ -299,6 +300,8 @@ class SqlSource(Source):
             self._maintain()
             claimed = self._transact()
         self._deliver_all(claimed)
+        if claimed and self.calls_yield:
+            return  # the tasks run while the server works on the next call, or else during the next wait
         if claimed or self._has_work():
             self._waiter.yield_now()  # let the tasks run before the next batch
         else:
