@@ -58,7 +58,10 @@ def decode_message(text: str) -> dict[str, Any]:
 
 def message_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``properties`` without TRANSPORT_PROPERTIES."""
-    return {key: value for key, value in properties.items() if key not in TRANSPORT_PROPERTIES}
+    own = dict(properties)
+    for name in TRANSPORT_PROPERTIES:
+        own.pop(name, None)
+    return own
 
 
 def envelope_of(message: dict[str, Any], body: str | bytes) -> Envelope:

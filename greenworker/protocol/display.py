@@ -24,6 +24,8 @@ _EXCEPTION_ARGS: Any = BaseException.args  # a subclass may override args with a
 _CONTROLS = re.compile(r"(?!\x1b\[[0-9;]*m)[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 _OFTEN_EMPTY = frozenset({tuple, list, dict})
 _SCALARS = frozenset({type(None), bool, float, complex})
+_FEW = 10
+_SMALL_INT_BITS = 64
 
 
 class RemoteValue:
@@ -55,9 +57,25 @@ def bounded_repr(value: Any, max_chars: int = MAX_REPR_CHARS) -> str:
     """
     if value is None or (type(value) in _OFTEN_EMPTY and not value):  # the most common arguments and results
         return repr(value)
+    if type(value) is tuple and _is_small_and_flat(value):  # as the arguments of most tasks are
+        text = repr(value)
+        if len(text) < max_chars:
+            return text
     writer = _ReprWriter(max_chars)
     writer.write(value, MAX_REPR_LEVELS)
     return "".join(writer.pieces)
+
+
+def _is_small_and_flat(values: tuple[Any, ...]) -> bool:
+    """Return whether the built-in repr is cheap, and cannot raise."""
+    if len(values) > _FEW:
+        return False
+    for value in values:
+        kind = type(value)
+        is_short_text = kind is str and len(value) < MAX_REPR_CHARS
+        if not (is_short_text or kind in _SCALARS or (kind is int and value.bit_length() <= _SMALL_INT_BITS)):
+            return False
+    return True
 
 
 def preview(value: Any) -> str:

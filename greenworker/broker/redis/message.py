@@ -5,9 +5,9 @@ from __future__ import annotations
 import binascii
 import json
 import logging
+import os
 from collections.abc import Mapping
 from typing import Any
-from uuid import uuid4
 
 from greenworker.base.records import record
 from greenworker.broker.delivery import Envelope, PredecodedMessage
@@ -64,7 +64,7 @@ def pack(envelope: Envelope, exchange: str, routing_key: str) -> bytes:
         "priority": 0,
         **message_properties(envelope.properties),
         "body_encoding": _BASE64,
-        "delivery_tag": str(uuid4()),
+        "delivery_tag": os.urandom(16).hex(),  # any unique text will do, and a UUID takes four times as long
         "delivery_info": {"exchange": exchange, "routing_key": routing_key},
     }
     frame = encode_message(

@@ -20,10 +20,12 @@ from __future__ import annotations
 import json
 import logging
 import math
+import os
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from uuid import uuid4
+from functools import partial
+from itertools import groupby
 
 from redis.exceptions import ResponseError
 
@@ -88,7 +90,7 @@ class _Batch:
     deadline: float  # monotonic
     origin: str | None
     parks: bool = False
-    receipt: str = field(default_factory=lambda: published_key(uuid4().hex))
+    receipt: str = field(default_factory=lambda: published_key(os.urandom(16).hex()))
     attempts: int = 0
     in_doubt: bool = False  # whether an attempt got no reply, so that Redis may have run the script, or may yet
 
@@ -345,15 +347,12 @@ def _send(producer: _Producer, batch: _Batch, timeout: float) -> list[bool]:
     lists: list[str] = []
     arguments: list[Argument] = []
     broadcasts: list[Command] = []
-    for entry in batch.entries:
-        message = entry.outgoing
-        targets, channel = router.route(message)
+    for (targets, channel, options), entries in groupby(batch.entries, partial(_placement, router)):
+        texts = [entry.text for entry in entries]
         if channel:
-            broadcasts.append(("PUBLISH", channel, entry.text))
+            broadcasts += [("PUBLISH", channel, text) for text in texts]
         lists += targets
-        held, tag = _replaced(entry)
-        delay = FIRST if message.is_first else max(0, int(message.delay * 1000))
-        arguments += [held, tag, delay, list_ttl(message), entry.text, len(targets)]
+        arguments += [*options, len(targets), len(texts), *texts]
     keys = [batch.receipt, PARKED, UNACKED, UNACKED_INDEX, *lists]
     expires = math.ceil(max(0.0, batch.deadline - time.monotonic())) + RECEIPT_TTL
     clean_up: list[Command] = [] if producer.confirmed_receipt is None else [("DEL", producer.confirmed_receipt)]
@@ -371,6 +370,15 @@ def _send(producer: _Producer, batch: _Batch, timeout: float) -> list[bool]:
     # After a retry, keep the receipt: an earlier attempt may still arrive, and must find it.
     producer.confirmed_receipt = batch.receipt if batch.attempts == 1 else None
     return [digit == ord("1") for digit in replies[0]]
+
+
+def _placement(router: Router, entry: _BatchEntry) -> tuple[list[str], str, tuple[Argument, ...]]:
+    """Return the lists of a message, its channel, and its first four arguments of PUBLISH."""
+    message = entry.outgoing
+    targets, channel = router.route(message)
+    held, tag = _replaced(entry)
+    delay = FIRST if message.is_first else max(0, int(message.delay * 1000))
+    return targets, channel, (held, tag, delay, list_ttl(message))
 
 
 def _replaced(entry: _BatchEntry) -> tuple[str, str]:

@@ -572,10 +572,12 @@ return {restored, problem}
 """
 )
 
-# KEYS: published, parked, unacked, unacked_index, then the target lists of each message in turn.
-# ARGV: TTL of published (s); whether it only parks deliveries (1); then for each message: held key and tag of the
+# KEYS: published, parked, unacked, unacked_index, then the target lists of each series in turn. A series is consecutive
+# messages that differ only in their texts.
+# ARGV: TTL of published (s); whether it only parks deliveries (1); then for each series: held key and tag of the
 # delivery that it replaces ('': none); how long to park it (ms, -1: put it first); TTL of its lists (ms, 0: none); its
-# text, or else '+' and any JSON to insert into the headers of the replaced delivery's text; its number of lists.
+# numbers of lists and of messages; and for each message its text, or else '+' and any JSON to insert into the headers
+# of the replaced delivery's text.
 # Publishes all messages and returns one digit for each: 1, or 0 if it was skipped because the delivery it replaces is
 # no longer ours. Idempotent: the result is stored in published, and a repeated call only returns it. Publishes nothing
 # if any target key is not a list.
@@ -598,9 +600,7 @@ local function put(key, message, delay, expires)
   redis.call(delay == -1 and 'RPUSH' or 'LPUSH', key, message)
   if expires > 0 then redis.call('PEXPIRE', key, expires) end
 end
-for index = 3, #ARGV, 6 do
-  local held, tag, lists = ARGV[index], ARGV[index + 1], tonumber(ARGV[index + 5])
-  local message = ARGV[index + 4]
+local function publish(message, held, tag, lists, delay, expires)
   if string.sub(message, 1, 1) == '+' then
     local header = string.sub(message, 2)
     message = string.match(redis.call('HGET', KEYS[3], tag) or '', '^%[(.*), "", "')
@@ -613,10 +613,16 @@ for index = 3, #ARGV, 6 do
     redis.call('ZREM', held, tag)
   end
   for key = list, list + lists - 1 do
-    if ours then put(KEYS[key], message, tonumber(ARGV[index + 2]), tonumber(ARGV[index + 3])) end
+    if ours then put(KEYS[key], message, delay, expires) end
   end
-  list = list + lists
   result = result .. (ours and '1' or '0')
+end
+local index = 3
+while index <= #ARGV do
+  local delay, expires = tonumber(ARGV[index + 2]), tonumber(ARGV[index + 3])
+  local lists, last = tonumber(ARGV[index + 4]), index + 5 + tonumber(ARGV[index + 5])
+  for text = index + 6, last do publish(ARGV[text], ARGV[index], ARGV[index + 1], lists, delay, expires) end
+  list, index = list + lists, last + 1
 end
 redis.call('SET', KEYS[1], result, 'EX', ARGV[1])
 return result

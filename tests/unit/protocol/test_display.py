@@ -79,6 +79,12 @@ def test_dict_subclass_broken_repr_and_huge_int_are_handled() -> None:
     assert bounded_repr(10**5000) == "<int of 16610 bits>"
 
 
+def test_a_flat_tuple_is_bounded_too() -> None:
+    assert bounded_repr((7, "a", None)) == "(7, 'a', None)"
+    assert bounded_repr((10**5000,)) == "(<int of 16610 bits>,)"
+    assert bounded_repr(("a" * 20, 7), 10) == "('aaaaaaaa...)"
+
+
 def test_preview_includes_type_name() -> None:
     assert preview("a") == "'a' (str)"
     assert preview(None) == "nothing"
