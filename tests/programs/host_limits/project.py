@@ -217,11 +217,12 @@ def keep_broken_streams(url, count):
 
 def keep_gevent_responses(url, count, ending):
     """Return the seconds that the calls took. Nothing but ``ending`` ends their turns, since all is kept."""
-    client = importlib.import_module("geventhttpclient").HTTPClient.from_url(url, concurrency=count)
+    library = importlib.import_module("geventhttpclient")
     began = time.monotonic()
     for _ in range(count):
+        client = library.HTTPClient.from_url(url)
         response = client.get(url)
-        KEPT.append(response)
+        KEPT.extend([client, response])
         if ending:
             getattr(response, ending)()
     return time.monotonic() - began
