@@ -218,13 +218,16 @@ def keep_broken_streams(url, count):
 def keep_gevent_responses(url, count, ending):
     """Return the seconds that the calls took. Nothing but ``ending`` ends their turns, since all is kept."""
     library = importlib.import_module("geventhttpclient")
-    began = time.monotonic()
-    for _ in range(count):
+
+    def fetch(_):
         client = library.HTTPClient.from_url(url)
         response = client.get(url)
         KEPT.extend([client, response])
         if ending:
             getattr(response, ending)()
+
+    began = time.monotonic()
+    importlib.import_module("gevent.pool").Group().map(fetch, range(count))
     return time.monotonic() - began
 
 
