@@ -9,6 +9,7 @@ from typing import Any
 
 from benchmarks import (
     cores,
+    coroutines,
     django_tasks,
     fairness,
     fan_out,
@@ -62,6 +63,7 @@ ON_POSTGRESQL = "greenworker (PostgreSQL)"
 POSTGRESQL_PEERS = {"pgqueuer": 1.0, "procrastinate": 0.1, "django-tasks-db": 0.1}  # the most of their CPU time
 STREAMING = "greenworker (streams)"
 STREAMING_GEVENT, STREAMING_THREADS = "celery (streams, gevent)", "celery (streams, threads)"
+ASYNC_DEF = "greenworker (async def)"
 TRACED = "greenworker (traced)"
 MANY_TASKS = "greenworker (200 names)"
 CELERYS = ("celery", "celery (shared backend)")
@@ -182,6 +184,12 @@ def streams_cell(title: str, task: str, others: Sequence[str], most: float) -> C
         (STREAMING, *others),
         [Goal(f"times the CPU time of {who}", ratio(STREAMING, who, streams.CHUNK_CPU), most=most) for who in others],
     )
+
+
+def coroutines_cell(broker: str, peer: str, *goals: Goal, note: str = "") -> Cell:
+    title = f"`async def` tasks on {broker}: empty ones, and {coroutines.AT_ONCE:,} at once that sleep for 1 s"
+    measure = partial(coroutines.costs, broker=BROKERS[broker])
+    return Cell(title, measure, (ASYNC_DEF, "greenworker (def)", peer), goals, note=note)
 
 
 def beats(other: str, name: str, least: float, floor: str) -> tuple[Goal, Goal]:
@@ -734,6 +742,15 @@ CELLS = {
         shown=(postgresql.SHORT, postgresql.BACKLOG, postgresql.DELAYED, postgresql.SNAPSHOT),
         once=True,
     ),
+    "async-redis": coroutines_cell(
+        "Redis",
+        "ardiq",
+        Goal("times ArdiQ's CPU time, empty", ratio(ASYNC_DEF, "ardiq", coroutines.EMPTY_CPU), most=0.5),
+        Goal("times its CPU time, sleeping", ratio(ASYNC_DEF, "ardiq", coroutines.SLEEPER_CPU), most=0.7),
+        Goal("times its peak memory", ratio(ASYNC_DEF, "ardiq", coroutines.PEAK), most=1.5),
+        Goal(coroutines.AT_FIRST_TASK, read(ASYNC_DEF, coroutines.AT_FIRST_TASK), most=60),
+    ),
+    "async-rabbitmq": coroutines_cell("RabbitMQ", "repid", note="Repid needs RabbitMQ 4."),
     "streams-requests": streams_cell("requests", "stream_requests", (STREAMING_GEVENT, STREAMING_THREADS), 1.0),
     "streams-run": streams_cell("`asyncio.run` and httpx", "stream_asyncio_run", (STREAMING_THREADS,), 1.0),
     "streams-async": streams_cell("`async def` and httpx", "stream_async", ("arq", "taskiq"), 1.1),

@@ -73,6 +73,7 @@ _GREENWORKER = Contender(
     tasks=100_000,
     events="-E",
 )
+_LEAN = replace(_GREENWORKER, environment="greenworker-lean", package="greenworker", tasks=40_000)
 _CELERY = Contender(
     environment="celery",
     command=f"{CELERY} {ALONE}",
@@ -246,6 +247,10 @@ CONTENDERS = {
     "greenworker (without -E)": replace(_GREENWORKER, events=""),
     "greenworker (1 process)": replace(_GREENWORKER, command=f"{GREENWORKER} --processes 1", processes=1),
     "greenworker (2 processes)": replace(_GREENWORKER, command=f"{GREENWORKER} --processes 2", processes=2),
+    "greenworker (def)": _LEAN,
+    "greenworker (async def)": replace(
+        _LEAN, command=GREENWORKER.replace("apps.greenworker:", "apps.greenworker_async:")
+    ),
     "greenworker (streams)": Contender(
         "greenworker-lean",
         GREENWORKER.replace("apps.greenworker:", "apps.greenworker_streams:"),
@@ -294,6 +299,8 @@ CONTENDERS = {
         tasks=25_000,
     ),
     "taskiq": Contender(environment="taskiq", command=f"{TASKIQ} --log-level WARNING", app="taskiq", tasks=10_000),
+    "ardiq": Contender("ardiq", "ardiq run benchmarks.apps.ardiq:app --quiet", app="ardiq", tasks=30_000),
+    "repid": Contender("repid", "python -m benchmarks.apps.repid", app="repid", tasks=20_000),
     "arq": Contender(environment="arq", command="arq benchmarks.apps.arq.WorkerSettings", app="arq", tasks=8_000),
     "huey": Contender(
         environment="huey",

@@ -30,6 +30,7 @@ FOR_COMMITS = ("packaging", "redis", "django-tasks", "aiohttp", *DJANGO)
 WITH_OPENAI = f"{OWN}-openai"  # Celery runs there too, so that both workers load the same packages
 WITH_LANGGRAPH = f"{OWN}-langgraph"  # likewise
 REQUIREMENTS = {
+    "ardiq": ("ardiq",),
     "arq": ("arq", "httpx"),
     "celery": ("celery[redis]", "gevent"),
     "celery-eventlet": ("celery[redis]", "eventlet"),
@@ -39,6 +40,7 @@ REQUIREMENTS = {
     "huey": ("huey", "gevent", "redis"),
     "pgqueuer": ("pgqueuer[asyncpg]", "uvloop"),
     "procrastinate": ("procrastinate", "psycopg[binary]"),
+    "repid": ("repid[amqp]", "uvloop", "kombu"),  # kombu only declares its queue
     "rq": ("rq",),
     "saq": ("saq[redis,hiredis]", "typing_extensions"),
     "taskiq": ("taskiq", "taskiq-aio-pika", "taskiq-redis", "uvloop", "httpx", "aiohttp"),

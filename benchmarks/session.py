@@ -85,6 +85,10 @@ class Session:
         """Resident memory of the largest of its processes: the one that runs the tasks."""
         return max(int(_read(pid, "statm").split()[1]) for pid in self.pids()) * _PAGE_BYTES
 
+    def peak_bytes(self) -> int:
+        """The most resident memory that one of its processes has had."""
+        return max(int(_read(pid, "status").partition("VmHWM:")[2].split()[0]) for pid in self.pids()) * 1024
+
     def pss_bytes(self) -> int:
         """Memory of all its processes, in which a page that several share counts once (proportional set size)."""
         kibibytes = 0
