@@ -35,11 +35,13 @@ class CoroutineRunner:
 
     def run(self, body: Coroutine[Any, Any, Any]) -> Any:
         """Run ``body``. Return its result or raise its exception; see ``EventLoop.run``."""
-        try:
-            loop = self._ensure_loop()
-        except BaseException:  # such as a time limit that expires while the loop starts
-            body.close()
-            raise
+        loop = self._loop
+        if loop is None or loop.closed:
+            try:
+                loop = self._ensure_loop()
+            except BaseException:  # such as a time limit that expires while the loop starts
+                body.close()
+                raise
         return loop.run(body)
 
     def stop(self) -> None:

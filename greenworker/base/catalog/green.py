@@ -348,9 +348,10 @@ ROWS = (
         private_names={
             "asyncio": "_enter_task _leave_task _get_running_loop _set_running_loop",
             "asyncio:SelectorEventLoop": (
-                "_check_closed _check_running _check_thread _close_self_pipe _make_self_pipe _write_to_self"
+                "_asyncgen_finalizer_hook _asyncgen_firstiter_hook _check_closed _check_running _check_thread "
+                "_close_self_pipe _make_self_pipe _write_to_self"
             ),
-            "asyncio:SelectorEventLoop()": "_default_executor _selector",
+            "asyncio:SelectorEventLoop()": "_default_executor _ready _scheduled _selector",
             "asyncio.unix_events": "_UnixDefaultEventLoopPolicy",
             "asyncio.unix_events:_ThreadedChildWatcher()": "_do_waitpid>=3.14 _threads>=3.14",
             "asyncio.unix_events:_UnixDefaultEventLoopPolicy()": "_Local _local _loop_factory",

@@ -27,9 +27,12 @@ from asyncio.events import _get_running_loop, _set_running_loop
 from asyncio.tasks import _enter_task, _leave_task
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import Context
 from functools import partial, wraps
 from typing import Any, NamedTuple
 from weakref import ReferenceType, ref
+
+from greenlet import getcurrent
 
 from greenworker.base.current import CURRENT, for_current_task
 from greenworker.green import unpatching
@@ -116,6 +119,21 @@ class StateSwitcher:
         if self._watching and not self._saved:
             self._watching = False
             switches.remove(self._on_switch)
+
+    def run_callback(self, loop: Any, hooks: tuple[Any, Any], callback: Callable[[], object], context: Context) -> None:
+        """Run a callback of ``loop`` in the calling greenlet, which has no running loop. It may block."""
+        greenlet = getcurrent()
+        own_context = greenlet.gr_context
+        greenlet.gr_context = context
+        _set_running_loop(loop)
+        sys.set_asyncgen_hooks(*hooks)
+        self.watch()
+        try:
+            callback()
+        finally:
+            sys.set_asyncgen_hooks(None, None)
+            _set_running_loop(None)
+            greenlet.gr_context = own_context
 
     def resume_waiting_loop(self, state: AsyncioState) -> None:
         """Schedule a switch to ``waiting_loop``, which will have ``state`` restored."""

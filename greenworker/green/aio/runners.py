@@ -4,14 +4,15 @@ The loop decides when a coroutine runs its next step (from one ``await`` to the 
 the task's StepRunner to run it. A task's coroutines therefore see that green thread's ``threading.local`` values, which
 no other task shares.
 
+The first step does not wait for the loop: the runner takes it at once, so a coroutine that never waits never switches.
+
 Rule: a step that waits in the hub (``time.sleep``, ``requests.get``, a lock) blocks only its own task. The loop carries
-on, and asyncio sees a coroutine that is awaiting a PendingStep future.
+on, and asyncio sees a coroutine that is awaiting a PendingStep future, or that is still in its first step.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from contextvars import Context
@@ -155,6 +156,7 @@ class SharedLoop(asyncio.SelectorEventLoop):
     """An event loop whose coroutine steps are run by StepRunners. Create it in the greenlet that will run it."""
 
     switcher: StateSwitcher  # set by loops.patch_asyncio
+    _starting: Context | None = None  # the context of the task that ``create_unscheduled_task`` is creating
 
     def __init__(self) -> None:
         super().__init__()
@@ -166,6 +168,33 @@ class SharedLoop(asyncio.SelectorEventLoop):
         self.switcher.update_hub()
         self.yield_if_due = self._selector.yield_if_due  # type: ignore[attr-defined]
         self.runners: set[StepRunner] = set()
+        self._first_steps: list[Callable[[], object]] = []
+
+    def create_unscheduled_task(self, body: Any, context: Context) -> tuple[asyncio.Task[Any], Callable[[], object]]:
+        """Return a new task, and the function that runs its first step. The caller must see that this is called.
+
+        ``eager_start`` would keep ``context`` entered while that step blocks, so that no callback could run in it.
+        """
+        self._starting = context
+        try:
+            task = asyncio.Task(body, loop=self, context=context)
+        finally:
+            self._starting = None
+        return task, self._first_steps.pop()
+
+    def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> Any:  # type: ignore[override]
+        if context is None or context is not self._starting:
+            return super().call_soon(callback, *args, context=context)
+        self._check_closed()  # type: ignore[attr-defined]
+        self._first_steps.append(callback)
+        return None
+
+    def run_here(self, step: Callable[[], object], context: Context) -> None:
+        """Run ``step`` in the calling greenlet, as if it were a callback of this loop. No loop may be running there."""
+        loop: Any = self
+        self.switcher.run_callback(self, (loop._asyncgen_firstiter_hook, loop._asyncgen_finalizer_hook), step, context)
+        if loop._ready or loop._scheduled:  # the loop may be asleep, unaware of them
+            loop._write_to_self()
 
     def close(self) -> None:
         super().close()
@@ -189,6 +218,8 @@ def _make_task(loop: SharedLoop, body: Any, **options: Any) -> asyncio.Task[Any]
 class StepRunner:
     """Runs coroutine steps, one at a time, in the greenlet that created it, while that greenlet is in ``serve``."""
 
+    __slots__ = ("_queue", "busy", "greenlet", "loop", "stopped", "switcher", "yield_if_due")
+
     def __init__(self, loop: SharedLoop) -> None:
         self.stopped = False  # makes ``serve`` return; the loop then runs the steps itself
         self.loop = loop
@@ -196,13 +227,16 @@ class StepRunner:
         self.yield_if_due = loop.yield_if_due
         self.greenlet = getcurrent()
         self.busy = True  # False only while waiting for a step
-        self._queue: deque[Any] = deque()  # steps that arrived while it was busy
+        self._queue: list[Any] = []  # steps that arrived while it was busy; an empty deque would take 0.8 kB
         loop.runners.add(self)
 
     def start(self, body: Coroutine[Any, Any, Any], context: Context) -> asyncio.Task[Any]:
-        """Schedule ``body`` on the loop, with the contextvars of ``context``."""
-        task = asyncio.Task(BoundCoroutine(body, self), loop=self.loop, context=context)
-        self.loop.call_soon_threadsafe(lambda: None)  # wake the loop, which may be asleep, unaware of the task
+        """Run ``body`` until it first waits, with the contextvars of ``context``. Return its asyncio task."""
+        task, first_step = self.loop.create_unscheduled_task(BoundCoroutine(body, self), context)
+        if asyncio._get_running_loop() is None:
+            self.loop.run_here(first_step, context)
+        else:  # the caller is itself in the middle of a step
+            self.loop.call_soon_threadsafe(first_step, context=context)
         return task
 
     def stop(self) -> None:
@@ -227,7 +261,7 @@ class StepRunner:
         try:
             while not self.stopped:
                 if waiting_loop is None and queue:
-                    coroutine = queue.popleft()
+                    coroutine = queue.pop(0)
                     greenlet.gr_context = coroutine.context
                     coroutine.state.restore()
                     switcher.watch()
@@ -254,8 +288,9 @@ class StepRunner:
         """Stop serving, leaving the remaining steps to the loop."""
         self.stopped = True
         self.loop.runners.discard(self)
-        while self._queue:
-            self._queue.popleft().notify_loop()
+        for coroutine in self._queue:
+            coroutine.notify_loop()
+        self._queue.clear()
 
     def _return_to_loop(self, waiting_loop: Any) -> None:
         self.switcher.waiting_loop = waiting_loop
