@@ -54,6 +54,8 @@ class CoroutineCall(CoroutineWrapper):
     ``on_end`` is called once ``outcome`` is available. With thread slots, both happen in the loop's thread.
     """
 
+    __slots__ = ("_error", "_has_ended", "_is_cleaning_up", "_on_end", "_pending", "_result", "context", "task")
+
     def __init__(self, body: Coroutine[Any, Any, Any], around: Around | None, on_end: Callable[[], object]) -> None:
         super().__init__(body if around is None else around(body, self._clean_up))
         self.context = contextvars.copy_context()
@@ -61,11 +63,14 @@ class CoroutineCall(CoroutineWrapper):
         self._on_end = on_end
         self._pending: Exception | None = None
         self._result: Any = None
-        self._error: BaseException | None = LoopDiedError("the event loop of async tasks ended before the task did")
+        self._error: BaseException | None = None
+        self._has_ended = False
         self.task: asyncio.Task[Any] | None = None
 
     def outcome(self) -> Any:
         """Return the coroutine's result, or raise its exception."""
+        if not self._has_ended:
+            raise LoopDiedError("the event loop of async tasks ended before the task did")
         if self._error is not None:
             raise self._error
         return self._result
@@ -112,7 +117,11 @@ class CoroutineCall(CoroutineWrapper):
 
         Otherwise asyncio would stop its loop on SystemExit, and log exceptions as never retrieved.
         """
-        self._result, self._error = (exc.value, None) if isinstance(exc, StopIteration) else (None, exc)
+        if isinstance(exc, StopIteration):
+            self._result = exc.value
+        else:
+            self._error = exc
+        self._has_ended = True
         self._on_end()
         raise StopIteration
 

@@ -32,7 +32,11 @@ class Switches:
 
     def remove(self, listener: Listener) -> None:
         """Stop calling ``listener``. Idempotent."""
-        self._listeners = tuple([each for each in self._listeners if each != listener])
+        listeners = self._listeners
+        if listeners and listeners[-1] is listener:  # an asyncio loop adds and removes its own for each wait
+            self._listeners = listeners[:-1]
+        else:
+            self._listeners = tuple([each for each in listeners if each != listener])
         if not self._listeners and self._trace is not None and gettrace() is self._trace:
             settrace(self._previous)
             self._trace = None
@@ -42,8 +46,9 @@ class Switches:
 
         def trace(event: str, greenlets: tuple[Any, Any]) -> None:
             if trace is self._trace:  # Only our latest function calls the listeners, or they would be called twice.
+                left, entered = greenlets  # a call with * would enter the interpreter anew
                 for listener in self._listeners:
-                    listener(*greenlets)
+                    listener(left, entered)
             if previous is not None:
                 previous(event, greenlets)
 

@@ -29,7 +29,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
 from functools import partial, wraps
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import ReferenceType, ref
 
 from greenlet import getcurrent
@@ -53,28 +53,28 @@ if sys.platform != "win32":
 FOREVER = 3_600.0  # seconds; the select timeout of an idle loop
 
 
-class AsyncioState(NamedTuple):
+class AsyncioState:
     """asyncio's per-thread state while a loop is running callbacks."""
 
-    loop: Any
-    task: asyncio.Task[Any] | None
-    hooks: Any  # from ``sys.get_asyncgen_hooks``
+    __slots__ = ("hooks", "loop", "task")
 
-    @classmethod
-    def current(cls) -> AsyncioState | None:
-        """Return the thread's state, or None if it has no running loop."""
+    def __init__(self, loop: Any) -> None:
+        """Read the state of the calling thread, in which ``loop`` is running."""
+        self.loop = loop
+        self.task = asyncio.current_task(loop)
+        self.hooks = sys.get_asyncgen_hooks()
+
+    @staticmethod
+    def suspend() -> AsyncioState | None:
+        """Return the thread's state and clear it. Return None if the thread has no running loop."""
         loop = _get_running_loop()
-        return None if loop is None else cls(loop, asyncio.current_task(loop), sys.get_asyncgen_hooks())
-
-    @classmethod
-    def suspend(cls) -> AsyncioState | None:
-        """Like ``current``, but also clear the state, leaving the thread without a running loop."""
-        state = cls.current()
-        if state is not None:
-            if state.task is not None:
-                _leave_task(state.loop, state.task)
-            sys.set_asyncgen_hooks(None, None)
-            _set_running_loop(None)
+        if loop is None:
+            return None
+        state = AsyncioState(loop)
+        if state.task is not None:
+            _leave_task(loop, state.task)
+        sys.set_asyncgen_hooks(None, None)
+        _set_running_loop(None)
         return state
 
     def restore(self) -> None:
@@ -102,6 +102,7 @@ class StateSwitcher:
         self._find_hub = backend.hub
         self._saved: dict[Any, AsyncioState] = {}  # by greenlet, for those blocked inside a callback
         self._watching = False
+        self._listener = self._on_switch  # the same object each time, which ``switches`` finds faster
 
     def update_hub(self) -> None:
         """Look up the hub again. A forked process may have a new one, and must never switch to its parent's."""
@@ -112,13 +113,13 @@ class StateSwitcher:
         if not self._watching:
             self._watching = True
             self.hub = self._find_hub()
-            switches.add(self._on_switch)
+            switches.add(self._listener)
 
     def unwatch(self) -> None:
         """Stop tracing switches, unless a greenlet still needs its state restored. Call when no callbacks run."""
         if self._watching and not self._saved:
             self._watching = False
-            switches.remove(self._on_switch)
+            switches.remove(self._listener)
 
     def run_callback(self, loop: Any, hooks: tuple[Any, Any], callback: Callable[[], object], context: Context) -> None:
         """Run a callback of ``loop`` in the calling greenlet, which has no running loop. It may block."""
@@ -134,6 +135,7 @@ class StateSwitcher:
             sys.set_asyncgen_hooks(None, None)
             _set_running_loop(None)
             greenlet.gr_context = own_context
+            self.unwatch()
 
     def resume_waiting_loop(self, state: AsyncioState) -> None:
         """Schedule a switch to ``waiting_loop``, which will have ``state`` restored."""

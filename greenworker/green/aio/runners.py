@@ -250,7 +250,7 @@ class StepRunner:
 
     def enqueue(self, coroutine: BoundCoroutine) -> None:
         """Queue a step until the runner is free. Call from the loop's greenlet."""
-        coroutine.state = AsyncioState.current()
+        coroutine.state = AsyncioState(self.loop)
         self._queue.append(coroutine)
 
     def serve(self) -> None:
