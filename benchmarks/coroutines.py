@@ -8,6 +8,7 @@ from greenworker.base.units import MIB
 
 AT_ONCE = 5_000
 SLEEPERS = 4 * AT_ONCE
+ENOUGH = SLEEPERS - 100  # on a busy machine, ArdiQ drops a few, and takes them again after a minute
 SLEEP_SECONDS = 1.0
 
 EMPTY_CPU, SLEEPER_CPU = "CPU µs, empty", "CPU µs, sleeping"
@@ -31,6 +32,6 @@ def _sleepers(trial: Trial, broker: str) -> Figures:
             worker.expect("a task to begin", lambda: tally.begun > 0)
             at_first_task = worker.rss_bytes()
             before = Sample.take(worker, tally)
-            worker.expect("all tasks to end", lambda: tally.ended >= SLEEPERS)
+            worker.expect("the tasks to end", lambda: tally.ended >= ENOUGH)
             cpu = before.until(Sample.take(worker, tally))[CPU]
             return {SLEEPER_CPU: cpu, PEAK: worker.peak_bytes() / MIB, AT_FIRST_TASK: at_first_task / MIB}

@@ -26,6 +26,7 @@ from typing import Any, NoReturn
 
 from greenworker.app.context import CURRENT
 from greenworker.base.clock import Ticker, Timer
+from greenworker.green.aio.loops import AsyncioState
 from greenworker.green.aio.runners import CoroutineWrapper, SharedLoop, StepRunner
 from greenworker.green.base import Backend
 from greenworker.green.stacks import blocking_location, describe_task, format_frame, get_local, thread_stack
@@ -184,6 +185,8 @@ class CoroutineWatch:
 
 def _run_in_greenlet(loop: Any, body: Coroutine[Any, Any, Any], around: Around | None) -> Any:
     """Run ``body`` on ``loop``, stepping it in the calling greenlet."""
+    if asyncio._get_running_loop() is not None:
+        return _run_inside_step(loop, body, around)
     runner = StepRunner(loop)
     call = CoroutineCall(body, around, runner.stop)
     call.task = runner.start(call, call.context)
@@ -204,6 +207,18 @@ def _run_in_greenlet(loop: Any, body: Coroutine[Any, Any, Any], around: Around |
     if interruption is not None:
         raise interruption.with_traceback(call.traceback())
     return call.outcome()
+
+
+def _run_inside_step(loop: Any, body: Coroutine[Any, Any, Any], around: Around | None) -> Any:
+    """Run ``body`` for a coroutine that waits for it without ``await``, as in ``task.apply()``."""
+    state = AsyncioState.suspend()
+    assert state is not None
+    loop.switcher.release_loop(state)
+    try:
+        return _run_in_greenlet(loop, body, around)
+    finally:
+        state.restore()
+        loop.switcher.watch()
 
 
 def _run_in_thread(loop: Any, body: Coroutine[Any, Any, Any], around: Around | None) -> Any:

@@ -27,12 +27,9 @@ from asyncio.events import _get_running_loop, _set_running_loop
 from asyncio.tasks import _enter_task, _leave_task
 from collections.abc import Callable
 from contextlib import suppress
-from contextvars import Context
 from functools import partial, wraps
 from typing import Any
 from weakref import ReferenceType, ref
-
-from greenlet import getcurrent
 
 from greenworker.base.current import CURRENT, for_current_task
 from greenworker.green import unpatching
@@ -121,27 +118,18 @@ class StateSwitcher:
             self._watching = False
             switches.remove(self._listener)
 
-    def run_callback(self, loop: Any, hooks: tuple[Any, Any], callback: Callable[[], object], context: Context) -> None:
-        """Run a callback of ``loop`` in the calling greenlet, which has no running loop. It may block."""
-        greenlet = getcurrent()
-        own_context = greenlet.gr_context
-        greenlet.gr_context = context
-        _set_running_loop(loop)
-        sys.set_asyncgen_hooks(*hooks)
-        self.watch()
-        try:
-            callback()
-        finally:
-            sys.set_asyncgen_hooks(None, None)
-            _set_running_loop(None)
-            greenlet.gr_context = own_context
-            self.unwatch()
-
     def resume_waiting_loop(self, state: AsyncioState) -> None:
         """Schedule a switch to ``waiting_loop``, which will have ``state`` restored."""
         waiting_loop, self.waiting_loop = self.waiting_loop, None
         self._saved[waiting_loop] = state
         self.run_soon(waiting_loop.switch)
+
+    def release_loop(self, state: AsyncioState) -> None:
+        """Let the loop carry on without the current step or callback, whose ``state`` has been suspended."""
+        if self.waiting_loop is not None:
+            self.resume_waiting_loop(state)
+        else:
+            state.loop._write_to_self()  # wake the loop, which may be unaware of new callbacks
 
     def _on_switch(self, origin: Any, target: Any) -> None:
         if target is self.hub:
@@ -151,10 +139,7 @@ class StateSwitcher:
                 return
             if not origin.dead:
                 self._saved[origin] = state
-            if self.waiting_loop is not None:
-                self.resume_waiting_loop(state)
-            else:
-                state.loop._write_to_self()  # wake the loop, which may be unaware of new callbacks
+            self.release_loop(state)
         elif self._saved:
             saved = self._saved.pop(target, None)
             if saved is not None:

@@ -13,6 +13,8 @@ on, and asyncio sees a coroutine that is awaiting a PendingStep future, or that 
 from __future__ import annotations
 
 import asyncio
+import sys
+from asyncio.events import _set_running_loop
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from contextvars import Context
@@ -189,12 +191,27 @@ class SharedLoop(asyncio.SelectorEventLoop):
         self._first_steps.append(callback)
         return None
 
-    def run_here(self, step: Callable[[], object], context: Context) -> None:
-        """Run ``step`` in the calling greenlet, as if it were a callback of this loop. No loop may be running there."""
+    def run_here(self, callback: Callable[[], object], context: Context) -> None:
+        """Run a callback of this loop in the calling greenlet, which has no running loop. The callback may block.
+
+        This does not belong in ``loops.py``: no time limit interrupts a task that computes below a frame of that file.
+        """
         loop: Any = self
-        self.switcher.run_callback(self, (loop._asyncgen_firstiter_hook, loop._asyncgen_finalizer_hook), step, context)
-        if loop._ready or loop._scheduled:  # the loop may be asleep, unaware of them
-            loop._write_to_self()
+        greenlet = getcurrent()
+        own_context = greenlet.gr_context
+        try:
+            greenlet.gr_context = context
+            _set_running_loop(self)
+            sys.set_asyncgen_hooks(loop._asyncgen_firstiter_hook, loop._asyncgen_finalizer_hook)
+            self.switcher.watch()
+            callback()
+        finally:
+            sys.set_asyncgen_hooks(None, None)
+            _set_running_loop(None)
+            greenlet.gr_context = own_context
+            self.switcher.unwatch()
+            if loop._ready or loop._scheduled:  # the loop may be asleep, unaware of them
+                loop._write_to_self()
 
     def close(self) -> None:
         super().close()
@@ -218,7 +235,7 @@ def _make_task(loop: SharedLoop, body: Any, **options: Any) -> asyncio.Task[Any]
 class StepRunner:
     """Runs coroutine steps, one at a time, in the greenlet that created it, while that greenlet is in ``serve``."""
 
-    __slots__ = ("_queue", "busy", "greenlet", "loop", "stopped", "switcher", "yield_if_due")
+    __slots__ = ("_first_step", "_queue", "busy", "greenlet", "loop", "stopped", "switcher", "yield_if_due")
 
     def __init__(self, loop: SharedLoop) -> None:
         self.stopped = False  # makes ``serve`` return; the loop then runs the steps itself
@@ -228,15 +245,13 @@ class StepRunner:
         self.greenlet = getcurrent()
         self.busy = True  # False only while waiting for a step
         self._queue: list[Any] = []  # steps that arrived while it was busy; an empty deque would take 0.8 kB
+        self._first_step: tuple[Callable[[], object], Context] | None = None
         loop.runners.add(self)
 
     def start(self, body: Coroutine[Any, Any, Any], context: Context) -> asyncio.Task[Any]:
-        """Run ``body`` until it first waits, with the contextvars of ``context``. Return its asyncio task."""
+        """Return an asyncio task for ``body``, with the contextvars of ``context``. ``serve`` takes its first step."""
         task, first_step = self.loop.create_unscheduled_task(BoundCoroutine(body, self), context)
-        if asyncio._get_running_loop() is None:
-            self.loop.run_here(first_step, context)
-        else:  # the caller is itself in the middle of a step
-            self.loop.call_soon_threadsafe(first_step, context=context)
+        self._first_step = (first_step, context)
         return task
 
     def stop(self) -> None:
@@ -255,6 +270,10 @@ class StepRunner:
 
     def serve(self) -> None:
         """Run steps until ``stopped``. Raise whatever is thrown into the greenlet while it waits for a step."""
+        if self._first_step is not None:
+            first_step, context = self._first_step
+            self._first_step = None
+            self.loop.run_here(first_step, context)
         switcher, greenlet, queue = self.switcher, self.greenlet, self._queue
         own_context = greenlet.gr_context
         waiting_loop = None  # the loop greenlet that submitted the last step, if it is still waiting

@@ -59,7 +59,7 @@ def test_time_limits_stop_blocking_tasks_and_spare_others(scene: Scene, worker: 
         (hard,) = scene.send(task, time_limit=LIMIT)
         assert isinstance(outcome(scene, hard), TimeLimitExceeded)
     sent_at = time.time()
-    for task in "compute", "async_compute":
+    for task in "compute", "async_compute", "async_compute_at_once":
         (soft,) = scene.send(task, 60.0, soft_time_limit=LIMIT, time_limit=30.0)
         assert outcome(scene, soft) == "soft limit"
     (in_c,) = scene.send("wait_in_c", 60.0, time_limit=LIMIT)

@@ -39,3 +39,16 @@ with lock:
     else:
         raise SystemExit("this greenlet has a running loop")
 assert pool.join(10) and outcome == [(n, n) for n in range(50)], outcome
+
+
+async def runs_others_without_awaiting():
+    task = asyncio.current_task()
+    for _ in range(3):  # the first step, and later ones
+        assert runner.run(fine()) == "fine" and asyncio.current_task() is task
+        time.sleep(0.001)
+        await asyncio.sleep(0)
+    return "done"
+
+
+assert runner.run(runs_others_without_awaiting()) == "done"
+assert asyncio.run(runs_others_without_awaiting()) == "done"

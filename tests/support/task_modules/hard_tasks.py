@@ -178,6 +178,11 @@ async def async_compute(seconds: float) -> str:
     return compute.run(seconds)
 
 
+@app.task(name="tests.async_compute_at_once")
+async def async_compute_at_once(seconds: float) -> str:
+    return compute.run(seconds)
+
+
 @app.task(name="tests.compute_late")
 def compute_late(seconds: float) -> None:
     """Like ``compute``, but sleep first, so that the loop is not blocked from the start of the task."""

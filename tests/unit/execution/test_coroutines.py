@@ -45,6 +45,11 @@ def test_sockets_name_lookups_and_helper_threads_work(pool: str) -> None:
 
 
 @green_pools
+def test_first_step_runs_at_once_and_like_any_other(pool: str) -> None:
+    coroutine_scene(pool, load_program("coroutines/first_step"))
+
+
+@green_pools
 def test_soft_limit_is_raised_at_await_and_can_be_caught(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/soft_limit"))
 
