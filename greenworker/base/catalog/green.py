@@ -368,12 +368,15 @@ ROWS = (
     Row(
         name="asyncio_tls",
         kind=Kind.BUILT_IN,
-        change="The read buffer of a TLS connection starts at 16 kB, and grows for large responses.",
+        change="The TLS connections of a loop share one read buffer, which grows for large responses.",
         reason="asyncio fills 256 kB for each connection.",
-        loss="Each asynchronous HTTPS call takes 240 kB more",
+        loss="Each asynchronous HTTPS call takes 256 kB more",
         code="green/aio/tls_buffers.py",
-        patches={"asyncio.sslproto:SSLProtocol": "buffer_updated"},
-        private_names={"asyncio.sslproto:SSLProtocol": "buffer_updated max_size"},
+        patches={"asyncio.sslproto:SSLProtocol": "buffer_updated get_buffer"},
+        private_names={
+            "asyncio.sslproto:SSLProtocol": "buffer_updated get_buffer max_size",
+            "asyncio.sslproto:SSLProtocol()": "_loop _ssl_buffer _ssl_buffer_view",
+        },
     ),
     Row(
         name="wrapt",

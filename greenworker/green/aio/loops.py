@@ -36,7 +36,7 @@ from greenworker.green import unpatching
 from greenworker.green.aio.executor import NativeExecutor, run_in_green_thread
 from greenworker.green.aio.lag import LOOP_LAG
 from greenworker.green.aio.polling import patch_polling
-from greenworker.green.aio.tls_buffers import grow_tls_buffers_on_demand
+from greenworker.green.aio.tls_buffers import share_tls_buffers
 from greenworker.green.aio.turns import Turns
 from greenworker.green.base import Backend
 from greenworker.green.leftovers import instances_of
@@ -323,7 +323,7 @@ def patch_asyncio(backend: Backend) -> None:
     _wait_for_children_by_waitpid()
     _patch_runner()
     patch_polling(backend)
-    grow_tls_buffers_on_demand()
+    share_tls_buffers()
     if sys.version_info < (3, 14):
         _track_tasks_per_loop()
 

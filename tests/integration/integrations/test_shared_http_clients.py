@@ -58,7 +58,7 @@ def test_urllib3_checks_an_idle_connection_without_yielding(pool: str) -> None:
 
 @pytest.mark.quick_cases("gevent")
 @pytest.mark.parametrize("pool", ["gevent", "eventlet"])
-def test_asyncio_has_a_large_tls_buffer_only_for_large_responses(
+def test_asyncio_shares_a_tls_buffer_that_is_large_only_for_large_responses(
     server: KeepAliveServer, certificates: Path, pool: str
 ) -> None:
     program = load_program("libraries/with_tls_buffers")
