@@ -40,7 +40,7 @@ REQUIREMENTS = {
     "huey": ("huey", "gevent", "redis"),
     "pgqueuer": ("pgqueuer[asyncpg]", "uvloop"),
     "procrastinate": ("procrastinate", "psycopg[binary]"),
-    "repid": ("repid[amqp]", "uvloop", "kombu"),  # kombu only declares its queue
+    "repid": ("repid[amqp]", "typing_extensions", "uvloop", "kombu"),  # kombu only declares its queue
     "rq": ("rq",),
     "saq": ("saq[redis,hiredis]", "typing_extensions"),
     "taskiq": ("taskiq", "taskiq-aio-pika", "taskiq-redis", "uvloop", "httpx", "aiohttp"),
