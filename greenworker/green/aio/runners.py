@@ -194,7 +194,7 @@ class SharedLoop(asyncio.SelectorEventLoop):
     def run_here(self, callback: Callable[[], object], context: Context) -> None:
         """Run a callback of this loop in the calling greenlet, which has no running loop. The callback may block.
 
-        This does not belong in ``loops.py``: no time limit interrupts a task that computes below a frame of that file.
+        This does not belong in ``loops.py``: time limits are late for a task that computes below a frame of that file.
         """
         loop: Any = self
         greenlet = getcurrent()

@@ -69,6 +69,8 @@ def test_time_limits_stop_blocking_tasks_and_spare_others(scene: Scene, worker: 
     took = computed["end"] - computed["begin"]
     speed.at_least(took, LIMIT - 0.02, "seconds that the body ran, which may start after its timer")
     speed.at_most(took, 1.0, "seconds until the soft limit")
+    first_step = moments(scene, "async_compute_at_once")
+    speed.at_most(first_step["end"] - first_step["begin"], 1.0, "seconds until the soft limit of a first step")
     wait_until(lambda: {*neighbours} <= {*scene.ids("end")}, what="each neighbour has ended")
     assert [outcome(scene, id) for id in neighbours] == [3.0] * 200
 
