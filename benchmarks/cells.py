@@ -189,7 +189,7 @@ def streams_cell(title: str, task: str, others: Sequence[str], most: float) -> C
 def coroutines_cell(broker: str, peer: str, *goals: Goal, note: str = "") -> Cell:
     title = f"`async def` tasks on {broker}: empty ones, and {coroutines.AT_ONCE:,} at once that sleep for 1 s"
     measure = partial(coroutines.costs, broker=BROKERS[broker])
-    return Cell(title, measure, (ASYNC_DEF, "greenworker (def)", peer), goals, note=note)
+    return Cell(title, measure, (ASYNC_DEF, "greenworker (def)", peer), goals, shown=coroutines.UNITS, note=note)
 
 
 def beats(other: str, name: str, least: float, floor: str) -> tuple[Goal, Goal]:

@@ -13,6 +13,7 @@ SLEEP_SECONDS = 1.0
 
 EMPTY_CPU, SLEEPER_CPU = "CPU µs, empty", "CPU µs, sleeping"
 AT_FIRST_TASK, PEAK = "MiB at the first task", "peak MiB"
+UNITS = (EMPTY_CPU, SLEEPER_CPU, PEAK, AT_FIRST_TASK)
 
 
 def costs(trial: Trial, *, broker: str) -> Figures:
