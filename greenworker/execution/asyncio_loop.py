@@ -26,6 +26,7 @@ from typing import Any, NoReturn
 
 from greenworker.app.context import CURRENT
 from greenworker.base.clock import Ticker, Timer
+from greenworker.green.aio.loops import AsyncioState
 from greenworker.green.aio.runners import CoroutineWrapper, SharedLoop, StepRunner
 from greenworker.green.base import Backend
 from greenworker.green.stacks import blocking_location, describe_task, format_frame, get_local, thread_stack
@@ -54,6 +55,8 @@ class CoroutineCall(CoroutineWrapper):
     ``on_end`` is called once ``outcome`` is available. With thread slots, both happen in the loop's thread.
     """
 
+    __slots__ = ("_error", "_has_ended", "_is_cleaning_up", "_on_end", "_pending", "_result", "context", "task")
+
     def __init__(self, body: Coroutine[Any, Any, Any], around: Around | None, on_end: Callable[[], object]) -> None:
         super().__init__(body if around is None else around(body, self._clean_up))
         self.context = contextvars.copy_context()
@@ -61,11 +64,14 @@ class CoroutineCall(CoroutineWrapper):
         self._on_end = on_end
         self._pending: Exception | None = None
         self._result: Any = None
-        self._error: BaseException | None = LoopDiedError("the event loop of async tasks ended before the task did")
+        self._error: BaseException | None = None
+        self._has_ended = False
         self.task: asyncio.Task[Any] | None = None
 
     def outcome(self) -> Any:
         """Return the coroutine's result, or raise its exception."""
+        if not self._has_ended:
+            raise LoopDiedError("the event loop of async tasks ended before the task did")
         if self._error is not None:
             raise self._error
         return self._result
@@ -112,7 +118,11 @@ class CoroutineCall(CoroutineWrapper):
 
         Otherwise asyncio would stop its loop on SystemExit, and log exceptions as never retrieved.
         """
-        self._result, self._error = (exc.value, None) if isinstance(exc, StopIteration) else (None, exc)
+        if isinstance(exc, StopIteration):
+            self._result = exc.value
+        else:
+            self._error = exc
+        self._has_ended = True
         self._on_end()
         raise StopIteration
 
@@ -175,6 +185,8 @@ class CoroutineWatch:
 
 def _run_in_greenlet(loop: Any, body: Coroutine[Any, Any, Any], around: Around | None) -> Any:
     """Run ``body`` on ``loop``, stepping it in the calling greenlet."""
+    if asyncio._get_running_loop() is not None:
+        return _run_inside_step(loop, body, around)
     runner = StepRunner(loop)
     call = CoroutineCall(body, around, runner.stop)
     call.task = runner.start(call, call.context)
@@ -195,6 +207,18 @@ def _run_in_greenlet(loop: Any, body: Coroutine[Any, Any, Any], around: Around |
     if interruption is not None:
         raise interruption.with_traceback(call.traceback())
     return call.outcome()
+
+
+def _run_inside_step(loop: Any, body: Coroutine[Any, Any, Any], around: Around | None) -> Any:
+    """Run ``body`` for a coroutine that waits for it without ``await``, as in ``task.apply()``."""
+    state = AsyncioState.suspend()
+    assert state is not None
+    loop.switcher.release_loop(state)
+    try:
+        return _run_in_greenlet(loop, body, around)
+    finally:
+        state.restore()
+        loop.switcher.watch()
 
 
 def _run_in_thread(loop: Any, body: Coroutine[Any, Any, Any], around: Around | None) -> Any:

@@ -348,9 +348,10 @@ ROWS = (
         private_names={
             "asyncio": "_enter_task _leave_task _get_running_loop _set_running_loop",
             "asyncio:SelectorEventLoop": (
-                "_check_closed _check_running _check_thread _close_self_pipe _make_self_pipe _write_to_self"
+                "_asyncgen_finalizer_hook _asyncgen_firstiter_hook _check_closed _check_running _check_thread "
+                "_close_self_pipe _make_self_pipe _write_to_self"
             ),
-            "asyncio:SelectorEventLoop()": "_default_executor _selector",
+            "asyncio:SelectorEventLoop()": "_default_executor _ready _scheduled _selector",
             "asyncio.unix_events": "_UnixDefaultEventLoopPolicy",
             "asyncio.unix_events:_ThreadedChildWatcher()": "_do_waitpid>=3.14 _threads>=3.14",
             "asyncio.unix_events:_UnixDefaultEventLoopPolicy()": "_Local _local _loop_factory",
@@ -367,12 +368,15 @@ ROWS = (
     Row(
         name="asyncio_tls",
         kind=Kind.BUILT_IN,
-        change="The read buffer of a TLS connection starts at 16 kB, and grows for large responses.",
+        change="The TLS connections of a loop share one read buffer, which grows for large responses.",
         reason="asyncio fills 256 kB for each connection.",
-        loss="Each asynchronous HTTPS call takes 240 kB more",
+        loss="Each asynchronous HTTPS call takes 256 kB more",
         code="green/aio/tls_buffers.py",
-        patches={"asyncio.sslproto:SSLProtocol": "buffer_updated"},
-        private_names={"asyncio.sslproto:SSLProtocol": "buffer_updated max_size"},
+        patches={"asyncio.sslproto:SSLProtocol": "buffer_updated get_buffer"},
+        private_names={
+            "asyncio.sslproto:SSLProtocol": "buffer_updated get_buffer max_size",
+            "asyncio.sslproto:SSLProtocol()": "_loop _ssl_buffer _ssl_buffer_view",
+        },
     ),
     Row(
         name="wrapt",

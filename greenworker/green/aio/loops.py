@@ -28,7 +28,7 @@ from asyncio.tasks import _enter_task, _leave_task
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial, wraps
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import ReferenceType, ref
 
 from greenworker.base.current import CURRENT, for_current_task
@@ -36,7 +36,7 @@ from greenworker.green import unpatching
 from greenworker.green.aio.executor import NativeExecutor, run_in_green_thread
 from greenworker.green.aio.lag import LOOP_LAG
 from greenworker.green.aio.polling import patch_polling
-from greenworker.green.aio.tls_buffers import grow_tls_buffers_on_demand
+from greenworker.green.aio.tls_buffers import share_tls_buffers
 from greenworker.green.aio.turns import Turns
 from greenworker.green.base import Backend
 from greenworker.green.leftovers import instances_of
@@ -50,28 +50,28 @@ if sys.platform != "win32":
 FOREVER = 3_600.0  # seconds; the select timeout of an idle loop
 
 
-class AsyncioState(NamedTuple):
+class AsyncioState:
     """asyncio's per-thread state while a loop is running callbacks."""
 
-    loop: Any
-    task: asyncio.Task[Any] | None
-    hooks: Any  # from ``sys.get_asyncgen_hooks``
+    __slots__ = ("hooks", "loop", "task")
 
-    @classmethod
-    def current(cls) -> AsyncioState | None:
-        """Return the thread's state, or None if it has no running loop."""
+    def __init__(self, loop: Any) -> None:
+        """Read the state of the calling thread, in which ``loop`` is running."""
+        self.loop = loop
+        self.task = asyncio.current_task(loop)
+        self.hooks = sys.get_asyncgen_hooks()
+
+    @staticmethod
+    def suspend() -> AsyncioState | None:
+        """Return the thread's state and clear it. Return None if the thread has no running loop."""
         loop = _get_running_loop()
-        return None if loop is None else cls(loop, asyncio.current_task(loop), sys.get_asyncgen_hooks())
-
-    @classmethod
-    def suspend(cls) -> AsyncioState | None:
-        """Like ``current``, but also clear the state, leaving the thread without a running loop."""
-        state = cls.current()
-        if state is not None:
-            if state.task is not None:
-                _leave_task(state.loop, state.task)
-            sys.set_asyncgen_hooks(None, None)
-            _set_running_loop(None)
+        if loop is None:
+            return None
+        state = AsyncioState(loop)
+        if state.task is not None:
+            _leave_task(loop, state.task)
+        sys.set_asyncgen_hooks(None, None)
+        _set_running_loop(None)
         return state
 
     def restore(self) -> None:
@@ -99,6 +99,7 @@ class StateSwitcher:
         self._find_hub = backend.hub
         self._saved: dict[Any, AsyncioState] = {}  # by greenlet, for those blocked inside a callback
         self._watching = False
+        self._listener = self._on_switch  # the same object each time, which ``switches`` finds faster
 
     def update_hub(self) -> None:
         """Look up the hub again. A forked process may have a new one, and must never switch to its parent's."""
@@ -109,19 +110,26 @@ class StateSwitcher:
         if not self._watching:
             self._watching = True
             self.hub = self._find_hub()
-            switches.add(self._on_switch)
+            switches.add(self._listener)
 
     def unwatch(self) -> None:
         """Stop tracing switches, unless a greenlet still needs its state restored. Call when no callbacks run."""
         if self._watching and not self._saved:
             self._watching = False
-            switches.remove(self._on_switch)
+            switches.remove(self._listener)
 
     def resume_waiting_loop(self, state: AsyncioState) -> None:
         """Schedule a switch to ``waiting_loop``, which will have ``state`` restored."""
         waiting_loop, self.waiting_loop = self.waiting_loop, None
         self._saved[waiting_loop] = state
         self.run_soon(waiting_loop.switch)
+
+    def release_loop(self, state: AsyncioState) -> None:
+        """Let the loop carry on without the current step or callback, whose ``state`` has been suspended."""
+        if self.waiting_loop is not None:
+            self.resume_waiting_loop(state)
+        else:
+            state.loop._write_to_self()  # wake the loop, which may be unaware of new callbacks
 
     def _on_switch(self, origin: Any, target: Any) -> None:
         if target is self.hub:
@@ -131,10 +139,7 @@ class StateSwitcher:
                 return
             if not origin.dead:
                 self._saved[origin] = state
-            if self.waiting_loop is not None:
-                self.resume_waiting_loop(state)
-            else:
-                state.loop._write_to_self()  # wake the loop, which may be unaware of new callbacks
+            self.release_loop(state)
         elif self._saved:
             saved = self._saved.pop(target, None)
             if saved is not None:
@@ -318,7 +323,7 @@ def patch_asyncio(backend: Backend) -> None:
     _wait_for_children_by_waitpid()
     _patch_runner()
     patch_polling(backend)
-    grow_tls_buffers_on_demand()
+    share_tls_buffers()
     if sys.version_info < (3, 14):
         _track_tasks_per_loop()
 

@@ -4,14 +4,17 @@ The loop decides when a coroutine runs its next step (from one ``await`` to the 
 the task's StepRunner to run it. A task's coroutines therefore see that green thread's ``threading.local`` values, which
 no other task shares.
 
+The first step does not wait for the loop: the runner takes it at once, so a coroutine that never waits never switches.
+
 Rule: a step that waits in the hub (``time.sleep``, ``requests.get``, a lock) blocks only its own task. The loop carries
-on, and asyncio sees a coroutine that is awaiting a PendingStep future.
+on, and asyncio sees a coroutine that is awaiting a PendingStep future, or that is still in its first step.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import sys
+from asyncio.events import _set_running_loop
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from contextvars import Context
@@ -155,6 +158,7 @@ class SharedLoop(asyncio.SelectorEventLoop):
     """An event loop whose coroutine steps are run by StepRunners. Create it in the greenlet that will run it."""
 
     switcher: StateSwitcher  # set by loops.patch_asyncio
+    _starting: Context | None = None  # the context of the task that ``create_unscheduled_task`` is creating
 
     def __init__(self) -> None:
         super().__init__()
@@ -166,6 +170,48 @@ class SharedLoop(asyncio.SelectorEventLoop):
         self.switcher.update_hub()
         self.yield_if_due = self._selector.yield_if_due  # type: ignore[attr-defined]
         self.runners: set[StepRunner] = set()
+        self._first_steps: list[Callable[[], object]] = []
+
+    def create_unscheduled_task(self, body: Any, context: Context) -> tuple[asyncio.Task[Any], Callable[[], object]]:
+        """Return a new task, and the function that runs its first step. The caller must see that this is called.
+
+        ``eager_start`` would keep ``context`` entered while that step blocks, so that no callback could run in it.
+        """
+        self._starting = context
+        try:
+            task = asyncio.Task(body, loop=self, context=context)
+        finally:
+            self._starting = None
+        return task, self._first_steps.pop()
+
+    def call_soon(self, callback: Any, *args: Any, context: Context | None = None) -> Any:  # type: ignore[override]
+        if context is None or context is not self._starting:
+            return super().call_soon(callback, *args, context=context)
+        self._check_closed()  # type: ignore[attr-defined]
+        self._first_steps.append(callback)
+        return None
+
+    def run_here(self, callback: Callable[[], object], context: Context) -> None:
+        """Run a callback of this loop in the calling greenlet, which has no running loop. The callback may block.
+
+        This does not belong in ``loops.py``: time limits are late for a task that computes below a frame of that file.
+        """
+        loop: Any = self
+        greenlet = getcurrent()
+        own_context = greenlet.gr_context
+        try:
+            greenlet.gr_context = context
+            _set_running_loop(self)
+            sys.set_asyncgen_hooks(loop._asyncgen_firstiter_hook, loop._asyncgen_finalizer_hook)
+            self.switcher.watch()
+            callback()
+        finally:
+            sys.set_asyncgen_hooks(None, None)
+            _set_running_loop(None)
+            greenlet.gr_context = own_context
+            self.switcher.unwatch()
+            if loop._ready or loop._scheduled:  # the loop may be asleep, unaware of them
+                loop._write_to_self()
 
     def close(self) -> None:
         super().close()
@@ -189,6 +235,8 @@ def _make_task(loop: SharedLoop, body: Any, **options: Any) -> asyncio.Task[Any]
 class StepRunner:
     """Runs coroutine steps, one at a time, in the greenlet that created it, while that greenlet is in ``serve``."""
 
+    __slots__ = ("_first_step", "_queue", "busy", "greenlet", "loop", "stopped", "switcher", "yield_if_due")
+
     def __init__(self, loop: SharedLoop) -> None:
         self.stopped = False  # makes ``serve`` return; the loop then runs the steps itself
         self.loop = loop
@@ -196,13 +244,14 @@ class StepRunner:
         self.yield_if_due = loop.yield_if_due
         self.greenlet = getcurrent()
         self.busy = True  # False only while waiting for a step
-        self._queue: deque[Any] = deque()  # steps that arrived while it was busy
+        self._queue: list[Any] = []  # steps that arrived while it was busy; an empty deque would take 0.8 kB
+        self._first_step: tuple[Callable[[], object], Context] | None = None
         loop.runners.add(self)
 
     def start(self, body: Coroutine[Any, Any, Any], context: Context) -> asyncio.Task[Any]:
-        """Schedule ``body`` on the loop, with the contextvars of ``context``."""
-        task = asyncio.Task(BoundCoroutine(body, self), loop=self.loop, context=context)
-        self.loop.call_soon_threadsafe(lambda: None)  # wake the loop, which may be asleep, unaware of the task
+        """Return an asyncio task for ``body``, with the contextvars of ``context``. ``serve`` takes its first step."""
+        task, first_step = self.loop.create_unscheduled_task(BoundCoroutine(body, self), context)
+        self._first_step = (first_step, context)
         return task
 
     def stop(self) -> None:
@@ -216,18 +265,22 @@ class StepRunner:
 
     def enqueue(self, coroutine: BoundCoroutine) -> None:
         """Queue a step until the runner is free. Call from the loop's greenlet."""
-        coroutine.state = AsyncioState.current()
+        coroutine.state = AsyncioState(self.loop)
         self._queue.append(coroutine)
 
     def serve(self) -> None:
         """Run steps until ``stopped``. Raise whatever is thrown into the greenlet while it waits for a step."""
+        if self._first_step is not None:
+            first_step, context = self._first_step
+            self._first_step = None
+            self.loop.run_here(first_step, context)
         switcher, greenlet, queue = self.switcher, self.greenlet, self._queue
         own_context = greenlet.gr_context
         waiting_loop = None  # the loop greenlet that submitted the last step, if it is still waiting
         try:
             while not self.stopped:
                 if waiting_loop is None and queue:
-                    coroutine = queue.popleft()
+                    coroutine = queue.pop(0)
                     greenlet.gr_context = coroutine.context
                     coroutine.state.restore()
                     switcher.watch()
@@ -254,8 +307,9 @@ class StepRunner:
         """Stop serving, leaving the remaining steps to the loop."""
         self.stopped = True
         self.loop.runners.discard(self)
-        while self._queue:
-            self._queue.popleft().notify_loop()
+        for coroutine in self._queue:
+            coroutine.notify_loop()
+        self._queue.clear()
 
     def _return_to_loop(self, waiting_loop: Any) -> None:
         self.switcher.waiting_loop = waiting_loop
