@@ -72,6 +72,7 @@ def site(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterat
             "task tests.webhook": {"isolation": "green", "soft_time_limit": "7s"},
             "task tests.patient": {"isolation": "green"},
             "task tests.prepared": {"isolation": "green"},
+            "task tests.several": {"isolation": "green"},
             "task tests.parent": {"isolation": "green"},
             f"host {thirty.host}": {"max_running": 30, "running_scope": "cluster"},
             f"host {two.host}": {"max_running": 2},
@@ -116,6 +117,13 @@ def test_tasks_that_prepare_their_call_never_fill_the_slots(site: Site, tag: str
     print(f"{site.most_in_slots(tag)} in slots, {use:.3f} of the limit")
     assert site.most_in_slots(tag) <= 75
     speed.at_least(use, 0.9, "share of the host's limit that is used")
+
+
+def test_the_many_calls_of_a_task_count_as_one_that_gets_through(site: Site, tag: str) -> None:
+    site.scene.send("several", tag, f"{site.two.url}/{tag}/slow/0.1", 0.2, 5, count=40)
+    site.wait_for(40, tag, "end")
+    print(f"{site.most_in_slots(tag)} in slots")
+    assert site.most_in_slots(tag) < 20
 
 
 def test_backlog_for_a_host_that_answers_fast_does_not_fill_the_slots(site: Site, tag: str) -> None:

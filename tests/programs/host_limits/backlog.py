@@ -13,13 +13,14 @@ from tests.support.journal import note
 app = Celery("project", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 
 
-def call(tag, url=None, preparation=0):
+def call(tag, url=None, preparation=0, calls=1):
     note(tag=tag, event="start")
     try:
         if preparation:
             time.sleep(preparation)
         if url is not None and url.startswith("http"):
-            requests.get(url, timeout=30).raise_for_status()
+            for _ in range(calls):
+                requests.get(url, timeout=30).raise_for_status()
         elif url is not None:
             smtplib.SMTP(url, timeout=30).quit()
     except SoftTimeLimitExceeded:
@@ -28,7 +29,7 @@ def call(tag, url=None, preparation=0):
         note(tag=tag, event="end", is_late=False)
 
 
-for name in "webhook", "patient", "prepared", "hasty", "other", "passer":
+for name in "webhook", "patient", "prepared", "hasty", "several", "other", "passer":
     app.task(name=f"tests.{name}", ignore_result=name == "webhook")(call)
 
 

@@ -250,7 +250,6 @@ class Arbiter:
             call.for_rate = replace(call, line=line, counts_as_running=False, enclosing=set())
             self._enqueue(call.for_rate, ())
             return
-        self.backlog.note_turn(call.task_name)
         self._end_wait(call, now)
         if isinstance(call.caller, ChildLink):
             call.caller.unsent.append(call.number)
@@ -261,6 +260,8 @@ class Arbiter:
         self.waits.on_departure(call.host, now - call.asked_at)
         limit = self._rules.find(call.host)
         assert limit is not None
+        if limit.is_named:
+            self.backlog.note_wait(call.task_name, now - call.asked_at, now)
         self.backlog.change(call.task_name, limit, -1)
         self._leave_enclosing(call)
 

@@ -13,6 +13,8 @@ from typing import NamedTuple
 
 from greenworker.broker.limits.calls.rules import HostLimit
 
+LONG_WAIT = 2.5  # seconds
+
 
 class WaitingCalls(NamedTuple):
     """The number of one task name's ``calls`` that wait for ``limit``."""
@@ -32,7 +34,7 @@ class CallBacklog:
         self.listeners: list[Callable[[str], object]] = []
         self._waiting: dict[str, dict[tuple[str, str], WaitingCalls]] = {}  # by task name, and then by limit
         self._arrivals: Counter[str] = Counter()  # by task name, like the next two
-        self._turns: Counter[str] = Counter()
+        self._long_wait_at: dict[str, float] = {}
         self._closed_until: dict[str, float] = {}
         self._fallen: set[str] = set()  # task names that the listeners have yet to get
 
@@ -44,17 +46,18 @@ class CallBacklog:
         """Return how many calls of this task name have ever asked for their turn."""
         return self._arrivals[task_name]
 
-    def count_turns(self, task_name: str) -> int:
-        """Return how many of its calls have ever had their turn."""
-        return self._turns[task_name]
+    def long_wait_at(self, task_name: str) -> float:
+        """Return the monotonic time at which one of its calls last ended a wait of more than LONG_WAIT."""
+        return self._long_wait_at.get(task_name, -math.inf)
 
     def closed_until(self, task_name: str) -> float:
         """Return the monotonic time until which a host that this task name calls takes no call."""
         return self._closed_until.get(task_name, -math.inf)
 
-    def note_turn(self, task_name: str) -> None:
-        """Count a call that goes ahead."""
-        self._turns[task_name] += 1
+    def note_wait(self, task_name: str, seconds: float, now: float) -> None:
+        """Note for how long a call has waited, whether it goes ahead or has given up."""
+        if seconds > LONG_WAIT:
+            self._long_wait_at[task_name] = now
 
     def note_closed(self, task_name: str, limit: HostLimit, until: float) -> None:
         """Note that a call of this task name cannot start before that time."""

@@ -3,8 +3,9 @@
 Most tasks load something before their call, so a backlog would be in the slots before its first call waits. Rules:
 
 * A task that has started counts as a waiting call until it makes one, ends, or has run for ARRIVAL_TIME.
-* A name may have as many such tasks as have got through in the last RECENT_TIME, by a turn or without a call. So its
-  starts speed up until the host is busy, and no call waits much longer than that time.
+* The tasks that have got through in the last RECENT_TIME earn further starts: those that have ended, and those that
+  have run on without a call. So starts speed up until the host is busy. Turns would be the wrong measure, because a
+  task may make many calls, to several hosts.
 
 Calls do not say which run makes them, so each is taken for that of the oldest task.
 """
@@ -14,7 +15,7 @@ from __future__ import annotations
 from collections import deque
 
 # In seconds
-ARRIVAL_TIME = 1.0
+ARRIVAL_TIME = 1.2  # the manual promises a second
 RECENT_TIME = 2.0  # longer than ARRIVAL_TIME, or the starts of tasks that run for long would never speed up
 
 
@@ -44,51 +45,47 @@ class ExpectedCalls:
         self._young: deque[float] = deque()  # when they started
         self._old = 0  # those that have run for ARRIVAL_TIME
         self._arrivals = 0  # in total, like the next
-        self._turns = 0
+        self._ended = 0
         self._updated_at = 0.0
-        self._recent_turns = RecentCount()
-        self._recent_without_call = RecentCount()
+        self._recently_ended = RecentCount()
+        self._recently_aged = RecentCount()
 
     @property
     def count(self) -> int:
         """The number that count as waiting calls."""
         return len(self._young)
 
-    def count_turns(self, now: float) -> int:
-        """Return how many calls have had their turn lately."""
-        return self._recent_turns.at(now)
+    def count_ended(self, now: float) -> int:
+        """Return how many tasks have ended lately."""
+        return self._recently_ended.at(now)
 
-    def count_recent(self, now: float) -> int:
-        """Return how many tasks have got through lately."""
-        return self.count_turns(now) + max(0, self._recent_without_call.at(now))
+    def count_aged(self, now: float) -> int:
+        """Return how many tasks have lately run on without a call."""
+        return max(0, self._recently_aged.at(now))
 
     def on_start(self, now: float) -> None:
         self._young.append(now)
 
-    def update(self, now: float, *, arrivals: int, turns: int, not_waiting: int) -> None:
-        """Take the name's totals of calls and of turns, and the number of its running tasks that wait for no turn."""
+    def update(self, now: float, *, arrivals: int, ended: int, not_waiting: int) -> None:
+        """Take the name's totals of calls and of runs, and the number of its running tasks that wait for no turn."""
         new_arrivals = arrivals - self._arrivals
-        old_callers = min(new_arrivals, self._old)
+        aged = -min(new_arrivals, self._old)  # these have called after all
         self._remove_oldest(new_arrivals)
-        without_call = self._remove_oldest(self._old + len(self._young) - not_waiting)  # these must have ended
+        self._remove_oldest(self._old + len(self._young) - not_waiting)  # these must have ended
         while self._young and self._young[0] <= now - ARRIVAL_TIME:
             self._young.popleft()
             self._old += 1
-            without_call += 1
+            aged += 1
         # Nobody asks while no task waits to start, so the changes since then may be from long ago.
         if now < self._updated_at + RECENT_TIME:
-            self._recent_turns.add(now, turns - self._turns)
-            self._recent_without_call.add(now, without_call - old_callers)
+            self._recently_ended.add(now, ended - self._ended)
+            self._recently_aged.add(now, aged)
         self._arrivals = arrivals
-        self._turns = turns
+        self._ended = ended
         self._updated_at = now
 
-    def _remove_oldest(self, count: int) -> int:
-        """Remove up to ``count`` tasks, and return how many of them were young."""
-        count = max(0, count)
-        old = min(count, self._old)
+    def _remove_oldest(self, count: int) -> None:
+        old = max(0, min(count, self._old))
         self._old -= old
-        young = min(count - old, len(self._young))
-        for _ in range(young):
+        for _ in range(min(count - old, len(self._young))):
             self._young.popleft()
-        return young

@@ -4,9 +4,10 @@ Rules:
 
 * No task of a name starts while more of its calls wait for a host than that host's ``max_running``, or than
   WAITING_TIME of its rate. That many keep the host busy until the next tasks have made their calls. The processes that
-  share a limit divide that number. A host that answers fast needs more, and may have as many as it has lately served.
+  share a limit divide that number. A host that answers fast needs more, so a name may always run as many tasks as
+  have lately ended.
 * A task that is about to call counts too (``expected_calls``). That goes for a name that has ever called such a host,
-  and for any name in its first NEW_TIME, because a restarted worker may begin with a backlog.
+  and for a new name in the first NEW_TIME of a burst, because a restarted worker may begin with a backlog.
 * A name whose next call is waiting or on its way leaves the last slot or child to other names, since a few children are
   full long before the line is.
 * If a host is closed for long, by its rate or a Retry-After, the name is held until shortly before that ends, even once
@@ -32,10 +33,11 @@ from greenworker.execution.scheduling.waits import HOST, LOOP
 
 # In seconds
 WAITING_TIME = 5.0
-NEW_TIME = 3.0  # from a task name's first start, in which it is taken to call any of the hosts
+NEW_TIME = 3.0  # in which a new task name is taken to call any of the hosts
 HEAD_START = 1.0  # with which tasks start before a closed host opens
 STALL_TIME = 10.0  # in which no call of a task name has ended its wait
 
+NEW_RUNS = 100  # after which a task name is no longer new
 HELD_CALLS = 10  # that may wait for a host whose section has only obey_retry_after
 
 
@@ -45,7 +47,7 @@ class _TaskName:
     def __init__(self) -> None:
         self.expected = ExpectedCalls()
         self.is_held = False
-        self.new_until = math.inf  # set by its first start
+        self.new_until = -math.inf
         self.waited_at = -math.inf  # when one of its calls was last seen waiting
         self.still_since: float | None = None  # None after a call has ended its wait
 
@@ -81,7 +83,7 @@ class HostGate(Gate):
         calls.listeners.append(self._on_fewer_waiting)
 
     def acquire(self, request: Request, stats: TaskStats, batch: Batch) -> Answer:
-        hosts = self._hosts_of(stats.name, batch.now)
+        hosts = self._hosts_of(stats, batch.now)
         if not hosts:
             return None
         name = self._names[stats.name]
@@ -92,39 +94,46 @@ class HostGate(Gate):
     def _decide(self, name: _TaskName, hosts: Sequence[WaitingCalls], stats: TaskStats, now: float) -> Answer:
         waiting = sum(each.calls for each in hosts)
         arrivals = self._calls.count_arrivals(stats.name)
-        turns = self._calls.count_turns(stats.name)
-        name.expected.update(now, arrivals=arrivals, turns=turns, not_waiting=stats.running - waiting)
+        name.expected.update(now, arrivals=arrivals, ended=stats.ended, not_waiting=stats.running - waiting)
+        # After a long wait, the tasks that have ended may have done so by their time limits.
+        has_slowed_down = now < self._calls.long_wait_at(stats.name) + RECENT_TIME
+        are_runs_quick = stats.running < name.expected.count_ended(now) and not has_slowed_down
         stalls = 0
         if waiting:
             name.waited_at = now
             stalls = name.count_stalls(now)
         room = min(self._count_room(each, stalls) for each in hosts)
         is_closed = now < self._calls.closed_until(stats.name) - HEAD_START
-        is_line_long = room < 0 and waiting >= name.expected.count_turns(now)
+        is_line_long = room < 0 and not are_runs_quick
         if is_closed or is_line_long:
             return HOST
         is_host_busy = now < name.waited_at + RECENT_TIME
         takes_last_place = stats.running >= max(1, self._count_places(stats.name) - 1)
         if is_host_busy and takes_last_place and (waiting or name.expected.count) and not stalls:
             return HOST
-        if name.expected.count <= room or waiting + name.expected.count < name.expected.count_recent(now):
+        has_room = name.expected.count <= room or name.expected.count < name.expected.count_aged(now)
+        if has_room or are_runs_quick:
             return None
         if is_host_busy:
             return HOST
         return LOOP  # its starts are only speeding up, which is no reason to look for other tasks
 
     def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
-        if not self._hosts_of(stats.name, batch.now):
+        if not self._hosts_of(stats, batch.now):
             return
         name = self._names[stats.name]
-        name.new_until = min(name.new_until, batch.now + NEW_TIME)
+        if not stats.running:
+            name.new_until = batch.now + NEW_TIME
         name.expected.on_start(batch.now)
 
-    def _hosts_of(self, task_name: str, now: float) -> Sequence[WaitingCalls]:
-        called = self._calls.of(task_name)
-        if not called and now < self._names[task_name].new_until:
+    def _hosts_of(self, stats: TaskStats, now: float) -> Sequence[WaitingCalls]:
+        called = self._calls.of(stats.name)
+        if called or stats.ended >= NEW_RUNS:
+            return called
+        is_burst_beginning = not stats.running or now < self._names[stats.name].new_until
+        if is_burst_beginning:
             return self._calls.all_hosts
-        return called
+        return ()
 
     def _count_room(self, waiting: WaitingCalls, stalls: int) -> float:
         """Return how many more of a task name's calls may wait, which is negative if there are too many."""

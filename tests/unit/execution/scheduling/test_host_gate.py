@@ -55,7 +55,7 @@ class Simulation:
             step(call)
         while self.line and self.in_calls < self.limit.max_running:
             asked_at, call = self.line.popleft()
-            self.calls.note_turn(self.stats.name)
+            self.calls.note_wait(self.stats.name, self.now - asked_at, self.now)
             self.calls.change(self.stats.name, self.limit, -1)
             self.in_calls += 1
             self.waits.append(self.now - asked_at)
@@ -76,6 +76,7 @@ class Simulation:
 
     def end(self, call):
         self.stats.running -= 1
+        self.stats.ended += 1
 
     def use(self, call):
         """Return the share of the limit that the second half of the backlog has used."""
@@ -98,6 +99,12 @@ def test_a_backlog_after_a_quiet_time_starts_as_slowly():
     assert max(simulation.run(300, 0.3, 2).waits) < 4.4
 
 
+def test_a_task_without_a_call_does_not_end_the_care_for_its_name():
+    simulation = Simulation(4).run(1, 0.1, 1, share_calling=0)
+    simulation.now += 5
+    assert max(simulation.run(200, 0.5, 1).waits) < 4.0
+
+
 def test_a_name_that_calls_no_such_host_is_slowed_once_for_three_seconds_at_most():
     simulation = Simulation(4)
     began = simulation.now
@@ -116,7 +123,7 @@ def test_long_tasks_that_seldom_call_reach_all_slots():
     simulation = Simulation(4).run(5, 0, 1)
     simulation.now += 60
     began = simulation.now
-    assert simulation.run(500, 10, 1, share_calling=0.01).started[-1] - began < 10
+    assert simulation.run(500, 10, 1, share_calling=0.01).started[-1] - began < 12
 
 
 def test_a_section_with_a_wildcard_slows_nothing():
