@@ -20,6 +20,8 @@ POOLED_SHOP = SHOP.replace("shop.celery", "shop.pooled")
 GREEN_SHOP = f"greenworker {SHOP} --isolation green --worker-share-database-connections yes"
 GREEN_SLOTS = 200  # enough to fill two cores with tasks that compute for 2 ms and wait for 200 ms
 SQLALCHEMY = "-A benchmarks.apps.celery_sqlalchemy worker -c 2"
+WORKFLOWS = "-A benchmarks.apps.celery_workflows worker -P gevent"
+WORKFLOW_SLOTS = (4, 50)
 EXPORTS = "-A benchmarks.apps.celery_exports worker"
 ASSISTANT = "-A benchmarks.apps.assistant worker"
 GRAPH = "-A benchmarks.apps.graph worker"
@@ -213,6 +215,11 @@ CONTENDERS = {
     ),
     "greenworker (SQLAlchemy, 2)": Contender("greenworker", f"greenworker {SQLALCHEMY} --thread-safe"),
     "celery (SQLAlchemy, 2)": Contender("greenworker", f"celery {SQLALCHEMY}", package="celery"),
+    **{
+        f"{worker} (workflows, {slots})": Contender("greenworker", f"{worker} {WORKFLOWS} -c {slots}", package=worker)
+        for worker in ("greenworker", "celery")
+        for slots in WORKFLOW_SLOTS
+    },
     "greenworker": _GREENWORKER,
     "greenworker (eventlet)": replace(_GREENWORKER, command=f"{GREENWORKER} -P eventlet"),
     "greenworker (Celery project)": replace(

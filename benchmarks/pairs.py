@@ -25,6 +25,7 @@ from benchmarks.cells import (
     STREAMING,
     STREAMING_GEVENT,
     STREAMING_THREADS,
+    WITHOUT_FLAGS,
 )
 from benchmarks.contenders import find
 from benchmarks.processors import on_at_most
@@ -98,6 +99,17 @@ PAIRS = {
         "transactions",
         1_500,
     ),
+    "default-webhook": Pair("A Django webhook without any flags, against prefork", *WITHOUT_FLAGS, "deliver", 150),
+    **{
+        f"workflows-{slots}": Pair(
+            f"A workflow of 100 SQLAlchemy queries in threads with `-P gevent -c {slots}`, against Celery",
+            f"greenworker (workflows, {slots})",
+            f"celery (workflows, {slots})",
+            "workflow",
+            count,
+        )
+        for slots, count in ((4, 100), (50, 300))
+    },
     "streams-requests": Pair(
         "A chunk with requests, against Celery's gevent pool", STREAMING, STREAMING_GEVENT, "stream_requests"
     ),
