@@ -18,6 +18,9 @@ from greenworker.base.current import CURRENT
 MAX_HOSTS = 10  # for one run
 OTHER_HOSTS = "other hosts"
 MIN_CORE_WAIT = 0.001  # seconds; asking the kernel takes 10 us
+# The seconds of CPU time that timing takes, measured within real tasks, which leave the processor's caches cold
+RUN_COST = 50e-6
+READING_COST = 4e-6  # with the work around it
 
 
 class Breakdown(NamedTuple):
@@ -27,7 +30,6 @@ class Breakdown(NamedTuple):
     loop: float  # ready to go on, while other tasks had the event loop
     connection: float  # waiting for a connection pool, or connecting to a database
     database: float
-    queries: int
     hosts: Mapping[str, float] | None  # in HTTP and SMTP calls; None if it made none
     core: float = 0.0  # waiting for a CPU. Outside the event loop, this can overlap with queries and calls
 
@@ -36,17 +38,18 @@ class Stopwatch:
     """The running totals of one run, which its threads share. It starts in the thread that runs the task."""
 
     __slots__ = (
+        "__weakref__",
         "_blocked",
         "_connection",
         "_cpu_clock",
         "_database",
         "_hosts",
-        "_queries",
         "_take_core_wait",
         "core",
         "cpu",
         "is_computing",
         "loop",
+        "readings",
         "resumed_at",
         "resumed_cpu",
         "suspended_at",
@@ -63,20 +66,20 @@ class Stopwatch:
         self.core = 0.0
         self.loop = 0.0
         self.suspended_at = 0.0
+        self.readings = 0  # of the CPU clock, for switches, queries and calls
         self._connection = 0.0
         self._database = 0.0
-        self._queries = 0
         self._hosts: dict[str, float] | None = None
         self._blocked = 0.0  # the sum of the three kinds of wait
 
     def mark(self) -> float:
         """Return the time on a clock that only runs while no part is counting, as ``since`` for the next methods."""
+        self.readings += 1
         cpu = self.cpu + self._cpu_clock() if self.is_computing else self.cpu
         return monotonic() - cpu - self.core - self.loop - self._blocked
 
-    def add_query(self, since: float, count: int) -> None:
+    def add_query(self, since: float) -> None:
         self._database += self._take(since)
-        self._queries += count
 
     def add_connection_wait(self, since: float) -> None:
         self._connection += self._take(since)
@@ -97,13 +100,6 @@ class Stopwatch:
         self._blocked += seconds
         return seconds
 
-    def discard_if_unused(self) -> bool:
-        """Stop without totals if the run has made no switch, query or call. Return whether that was so."""
-        if self.suspended_at or self._queries or self._hosts:
-            return False
-        self.is_computing = False
-        return True
-
     def stop(self) -> Breakdown:
         """Return the totals. Threads that outlive the run do not change them."""
         if self.is_computing:
@@ -114,7 +110,11 @@ class Stopwatch:
             if lost > MIN_CORE_WAIT:
                 self.core += self._take_core_wait(lost)
         hosts = self._hosts and self._hosts.copy()
-        return Breakdown(self.cpu, self.loop, self._connection, self._database, self._queries, hosts, self.core)
+        return Breakdown(self.cpu, self.loop, self._connection, self._database, hosts, self.core)
+
+    def cost(self) -> float:
+        """Estimate the CPU time that timing the run has taken."""
+        return RUN_COST + READING_COST * self.readings
 
 
 def current_stopwatch() -> Stopwatch | None:

@@ -155,6 +155,7 @@ class Request:
         "line",
         "message",
         "number",
+        "queries",
         "received_at",
         "returned",
         "run",
@@ -166,7 +167,6 @@ class Request:
         "subprocesses",
         "task",
         "timer",
-        "weight",
     )
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -187,9 +187,8 @@ class Request:
         self.runtime = 0.0
         self.stopwatch: Stopwatch | None = None  # while it runs in this process
         self.breakdown: Breakdown | None = None  # of its runtime
-        self.weight = self.call_weight = (
-            1  # the runs that its time and its calls stand for: see execution/scheduling/sampling
-        )
+        self.queries = 0  # that Django and SQLAlchemy have made for it
+        self.call_weight = 1  # the runs that its calls stand for: see execution/scheduling/sampling
         self.stage = Stage.RECEIVED
         self.line: Any = None  # the line in which it waits: see execution/scheduling/queue
         self.number = 0  # decides its position in that line

@@ -1,4 +1,4 @@
-"""Times the queries and the connections of Django and SQLAlchemy, for the run's stopwatch. It changes none of them."""
+"""Counts the queries of Django and SQLAlchemy, and times them and the connections if the run has a stopwatch."""
 
 from __future__ import annotations
 
@@ -6,22 +6,30 @@ import sys
 from functools import partial
 from typing import Any
 
+from greenworker.base.current import current_run
 from greenworker.base.stopwatch import TimedConnectionWait, current_stopwatch
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
 
 
 def _timed(count: int, original: Method, /, *args: Any, **kwargs: Any) -> Any:
-    stopwatch = current_stopwatch()
+    run = current_run()
+    if run is None:
+        return original(*args, **kwargs)
+    request = run.subject
+    request.queries += count
+    stopwatch = request.stopwatch
     if stopwatch is None:
         return original(*args, **kwargs)
     since = stopwatch.mark()
     try:
         return original(*args, **kwargs)
     finally:
-        stopwatch.add_query(since, count)
+        stopwatch.add_query(since)
 
 
 def _connect(original: Method, /, *args: Any, **kwargs: Any) -> Any:
+    if current_stopwatch() is None:
+        return original(*args, **kwargs)
     with TimedConnectionWait():
         return original(*args, **kwargs)
 

@@ -70,7 +70,7 @@ from greenworker.protocol.message import Limits, decode_task
 from greenworker.settings.baseline import has_native_pool
 from greenworker.signals import worker_process_init, worker_process_shutdown
 from greenworker.worker.controller import WorkController, freeze_and_trim_memory
-from greenworker.worker.execution import ordered_middleware
+from greenworker.worker.execution import ordered_middleware, timing_budget
 from greenworker.worker.process.signals import exit_forked_process
 from greenworker.worker.recovery import DeadChannel
 from greenworker.worker.timer import HeapTimer
@@ -157,6 +157,7 @@ class ChildWorker:
         self._is_paused = self._has_long_jobs = False
         self._cpu_wait = 0.0  # at the end of the last job that was not short
         self._cpu_at_start = 0.0  # of the current job
+        self._budget = timing_budget(settings)
         signal.signal(INTERRUPT_SIGNAL, self._on_signal)
 
         if not (has_native_pool(settings) or is_patched()):  # as in green threads
@@ -258,10 +259,14 @@ class ChildWorker:
         request.started_at = time.monotonic()
         self._cpu_at_start = time.process_time()
         self._on_signal(INTERRUPT_SIGNAL, None)  # the worker may have stopped the task before it arrived
-        if self._app.settings.worker.time_breakdown:
+        if self._app.settings.worker.time_breakdown and self._budget.admit(request.message.task, request.started_at):
             request.stopwatch = Stopwatch(self._cpu_time, CoreWait().take)
         outcome = self._executor.execute(request, run, hooks)
-        breakdown = None if request.stopwatch is None else request.stopwatch.stop()
+        breakdown = None
+        if request.stopwatch is not None:
+            breakdown = request.stopwatch.stop()
+            self._budget.settle(request.stopwatch.cost())
+        queries = request.queries  # like the parts, without those of the releases
         for on_release in hooks.on_release:
             on_release(request)
         self._current = None
@@ -272,7 +277,7 @@ class ChildWorker:
         if self._has_long_jobs:  # on a busy machine, a task that computes would otherwise seem to wait
             before, self._cpu_wait = self._cpu_wait, cpu_wait()
             core_wait = self._cpu_wait - before
-        usage = Usage(seconds, self._cpu_time(), core_wait)
+        usage = Usage(seconds, self._cpu_time(), core_wait, queries)
         retire = not isinstance(run.interrupted, self._executor.soft_limit_error | None)
         retire = retire or self._is_worn_out(job.number + 1)
         return JobResult(outcome, None, usage, retire, breakdown)

@@ -52,6 +52,7 @@ from greenworker.execution.scheduling.gates.one_at_a_time import OneAtATimeGate
 from greenworker.execution.scheduling.gates.quarantine import PoisonDetector
 from greenworker.execution.scheduling.gates.rate import RateGate
 from greenworker.execution.scheduling.gates.task_controls import TaskControls
+from greenworker.execution.scheduling.sampling import TimingBudget
 from greenworker.execution.scheduling.scheduler import Scheduler
 from greenworker.execution.settlement import Settler
 from greenworker.execution.subprocesses import track_subprocesses
@@ -523,7 +524,12 @@ def _wants_startup_values(settings: Settings) -> bool:
 
 def _task_costs(worker: WorkController) -> TaskCosts:
     switch_timer = SwitchTimer(worker.backend) if worker.settings.worker.time_breakdown else None
-    return TaskCosts(switch_timer, worker.timer)
+    return TaskCosts(switch_timer, worker.timer, timing_budget(worker.settings))
+
+
+def timing_budget(settings: Settings) -> TimingBudget:
+    """Return the budget of one process. The history shows the parts of each run, so with it all are timed."""
+    return TimingBudget(is_unlimited=has_history(settings))
 
 
 def _prefetch_bytes(settings: Settings) -> int:

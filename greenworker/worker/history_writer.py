@@ -24,7 +24,7 @@ from greenworker.base.threads import LoopThread, yield_to_hub
 from greenworker.broker.history import Chunk
 from greenworker.errors import GreenworkerError
 from greenworker.execution.middleware.base import Middleware
-from greenworker.execution.middleware.costs import NewCosts, TaskCosts, add_run_time, wait_error_of, wait_of
+from greenworker.execution.middleware.costs import NewCosts, TaskCosts, costs_of_run, wait_error_of, wait_of
 from greenworker.execution.middleware.history import PastTask, TaskHistory, unsuccessful, was_timed
 from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.execution.request import Request
@@ -134,9 +134,7 @@ class HistoryWriter(Middleware):
         if was_timed(request):
             waited = round(wait_of(request), 4)
             runtime = round(request.runtime, 6)
-            parts: defaultdict[str, float] = defaultdict(float)
-            add_run_time(parts, request)
-            costs = {key: round(value, 5) for key, value in parts.items() if key != "seconds"}
+            costs = {key: round(value, 5) for key, value in costs_of_run(request).items()}
             if (wait_error := wait_error_of(message)) is not None:
                 costs["wait_error"] = wait_error
         state = outcome.state

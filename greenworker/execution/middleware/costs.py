@@ -2,20 +2,25 @@
 
 It runs for every task, so it only adds to a few numbers and takes no lock. With thread slots, concurrent updates may
 occasionally be lost. The totals never decrease: each reader subtracts what it has seen before.
+
+Only some runs are timed (``execution/scheduling/sampling``). The time of the others is divided as that of the recent
+samples was. So the parts add up to the run time in every interval, even in one without a sample.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from bisect import bisect_left
 from collections import defaultdict, deque
 from typing import Any
 
 from greenworker.base.clock import Timer
-from greenworker.base.stopwatch import Breakdown
+from greenworker.base.stopwatch import Breakdown, Stopwatch
 from greenworker.execution.middleware.base import Hook, Middleware
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, Succeeded, TimedOut
 from greenworker.execution.request import Request
+from greenworker.execution.scheduling.sampling import TimingBudget
 from greenworker.green.switch_timer import SwitchTimer
 from greenworker.integrations.registry import ACTIVE, registry
 from greenworker.protocol.costs import BOUNDS, HOST, RUN_KEYS, WAIT_KEYS, CostsByName, costs_since, host_key
@@ -24,25 +29,60 @@ from greenworker.protocol.timestamps import MILLISECONDS_HEADER
 from greenworker.protocol.waiting import WAITING_SINCE, parked_since
 
 SNAPSHOT_INTERVAL = 15.0  # seconds
-BRIEF_RUN = 0.0002  # seconds; a shorter run that did not wait counts as all CPU time, which saves a system call
+SAMPLE_MEMORY = 30.0  # seconds after which a sample has about a third of its weight
+MIN_ESTIMATE = 0.002  # seconds of untimed runs that are divided at once. That takes too long for each empty task
 RECENT_SNAPSHOTS = 5  # the oldest of them is about a minute old
 _COUNTED: dict[type[Outcome], str] = {Failed: "failed", TimedOut: "failed", Rejected: "failed", Retried: "retried"}
+
+
+class NameCosts:
+    """The totals of one task name, and the sample by which its untimed runs are divided into parts."""
+
+    __slots__ = ("_sample", "_sample_seconds", "_sampled_at", "totals", "untimed_seconds")
+
+    def __init__(self) -> None:
+        self.totals: defaultdict[str, float] = defaultdict(float)
+        self.untimed_seconds = 0.0  # that have not been divided yet
+        self._sample: dict[str, float] = {}  # the parts of the timed runs. They fade, as their run time does
+        self._sample_seconds = 0.0
+        self._sampled_at = -math.inf
+
+    def add_timed(self, parts: dict[str, float], seconds: float) -> None:
+        now = time.monotonic()
+        weight = math.exp((self._sampled_at - now) / SAMPLE_MEMORY)
+        sample = {key: weight * value for key, value in self._sample.items()}
+        for part, value in parts.items():
+            key = host_key(self.totals, part) if part.startswith(HOST) else part
+            self.totals[key] += value
+            sample[key] = sample.get(key, 0.0) + value
+        self._sample = sample
+        self._sample_seconds = weight * self._sample_seconds + seconds
+        self._sampled_at = now
+        self.estimate_untimed()
+
+    def estimate_untimed(self) -> None:
+        """Divide ``untimed_seconds``, unless the first timed run is still going on."""
+        if not self._sample_seconds:
+            return
+        scale = self.untimed_seconds / self._sample_seconds
+        self.untimed_seconds = 0.0
+        for key, value in self._sample.items():
+            self.totals[key] += scale * value
 
 
 class TaskCosts(Middleware):
     """The totals since the worker's start. Without ``switch_timer``, run times are not split into parts."""
 
-    def __init__(self, switch_timer: SwitchTimer | None, timer: Timer) -> None:
+    def __init__(self, switch_timer: SwitchTimer | None, timer: Timer, budget: TimingBudget | None = None) -> None:
         self._switch_timer = switch_timer
         self._timer = timer
-        self._totals: dict[str, defaultdict[str, float]] = {}  # no more than there are registered tasks
+        self._budget = budget or TimingBudget()
+        self._by_name: dict[str, NameCosts] = {}  # no more than there are registered tasks
         self._started_at = time.monotonic()
         self._snapshots: deque[tuple[float, CostsByName]] = deque([(self._started_at, {})], maxlen=RECENT_SNAPSHOTS)
         self._is_snapshot_due = False
 
     def start(self) -> None:
-        if self._switch_timer is not None:
-            self._switch_timer.start()
         if not self._is_snapshot_due:
             self._is_snapshot_due = True
             self._timer.call_later(SNAPSHOT_INTERVAL, self._take_snapshot)
@@ -55,40 +95,49 @@ class TaskCosts(Middleware):
         return super().uses_hook(hook) and (hook is not Middleware.before_run or self._switch_timer is not None)
 
     def before_run(self, request: Request) -> None:
-        if request.weight and request.child is None:  # a child times its own run
+        # A child times its own runs, and a run whose calls are not observed would seem to make none.
+        can_be_timed = request.call_weight and request.child is None
+        if can_be_timed and self._budget.admit(request.message.task, request.started_at):
             request.stopwatch = self._switch_timer.start_stopwatch()  # type: ignore[union-attr]
 
     def on_outcome(self, request: Request, outcome: Outcome) -> None:
-        stopwatch = request.stopwatch
-        costs = self._totals.get(request.message.task)
-        is_brief = False
-        if stopwatch is not None:
-            request.stopwatch = None
-            # The first run of a name shows which parts are measured.
-            is_brief = request.runtime < BRIEF_RUN and costs is not None and stopwatch.discard_if_unused()
-            if not is_brief:
-                request.breakdown = stopwatch.stop()
+        if request.stopwatch is not None:
+            self._end_timing(request, request.stopwatch)
         kind = type(outcome)
         if not request.started_at or kind is Revoked or kind is Requeued:
             return
-        if costs is None:
-            costs = self._totals.setdefault(request.message.task, defaultdict(float))
+        of_name = self._by_name.get(request.message.task)
+        if of_name is None:
+            of_name = self._by_name.setdefault(request.message.task, NameCosts())
+        costs = of_name.totals
         if kind is not Succeeded and kind in _COUNTED:
             costs[_COUNTED[kind]] += 1
         has_not_run = kind is Failed and type(request.stopping) is Failed  # as one that was lost in a crash
         if not has_not_run:
             costs[RUN_KEYS[bisect_left(BOUNDS, request.runtime)]] += 1
             costs[WAIT_KEYS[bisect_left(BOUNDS, wait_of(request))]] += 1
-            add_run_time(costs, request, 1 if stopwatch is None else request.weight)
+            costs["seconds"] += request.runtime
+            if request.breakdown is not None:
+                of_name.add_timed(parts_of(request, request.breakdown), request.runtime)
+            else:
+                of_name.untimed_seconds += request.runtime
+                if of_name.untimed_seconds > MIN_ESTIMATE:
+                    of_name.estimate_untimed()
+            if request.queries or (request.breakdown is not None and "database" in costs):
+                costs["queries"] += request.queries
         if type(request.message.sent_at) is int:
             costs["stamped"] += 1
-        if is_brief and "cpu" in costs:
-            costs["cpu"] += request.runtime * request.weight
         costs["runs"] += 1  # last, because readers take it as the sign of a change
+
+    def _end_timing(self, request: Request, stopwatch: Stopwatch) -> None:
+        assert self._switch_timer is not None
+        request.stopwatch = None
+        request.breakdown = stopwatch.stop()
+        self._budget.settle(self._switch_timer.release(stopwatch))
 
     def totals(self) -> CostsByName:
         """Return a copy of the totals. Any thread may call this."""
-        return {name: dict(costs) for name, costs in self._totals.copy().items()}
+        return {name: dict(costs.totals) for name, costs in self._by_name.copy().items()}
 
     def report(self, *, recent: bool) -> dict[str, Any]:
         """Return the costs of about the last minute, or else of all runs, and the seconds that they cover."""
@@ -146,29 +195,34 @@ def wait_error_of(message: TaskMessage) -> int | None:
     return 0 if type(milliseconds) is int and milliseconds // 1_000 == message.sent_at else 1
 
 
-def add_run_time(costs: defaultdict[str, float], request: Request, weight: int = 1) -> None:
-    """Add the run time of a request that has ended, and those of its parts that are known, ``weight`` times."""
-    costs["seconds"] += request.runtime
-    breakdown: Breakdown | None = request.breakdown
-    if breakdown is None:
-        return
-    cpu, loop, connection, database, queries, hosts, core = breakdown
+def parts_of(request: Request, breakdown: Breakdown) -> dict[str, float]:
+    """Return the seconds of the parts and hosts that are known of a timed run."""
+    cpu, loop, connection, database, hosts, core = breakdown
+    calls = sum(hosts.values()) if hosts else 0.0
+    parts = {"connection": connection}
     shares_a_thread = request.task.runs_on_asyncio and request.child is None  # with the other coroutines
     if not shares_a_thread:
         # The thread that ends an overdue run has another clock.
-        costs["cpu"] += weight * min(max(0.0, cpu), request.runtime)
-        costs["loop"] += weight * loop
-        if core:
-            measured = cpu + loop + connection + database + (sum(hosts.values()) if hosts else 0.0)
-            core = max(0.0, min(core, request.runtime - measured))
-        costs["core"] += weight * core
+        parts["cpu"] = min(max(0.0, cpu), request.runtime)
+        parts["loop"] = loop
+        measured = cpu + loop + connection + database + calls
+        parts["core"] = max(0.0, min(core, request.runtime - measured))
     states = registry.states
-    if queries or states.get("django_queries") is ACTIVE or states.get("sqlalchemy_queries") is ACTIVE:
-        costs["database"] += weight * database
-        costs["queries"] += weight * queries
-    costs["connection"] += weight * connection
+    if request.queries or states.get("django_queries") is ACTIVE or states.get("sqlalchemy_queries") is ACTIVE:
+        parts["database"] = database
     if registry.is_observing:
-        costs["calls"] += weight * sum(hosts.values()) if hosts else 0.0
+        parts["calls"] = calls
     if hosts:
         for host, seconds in hosts.items():
-            costs[host_key(costs, HOST + host)] += weight * seconds
+            parts[HOST + host] = seconds
+    return parts
+
+
+def costs_of_run(request: Request) -> dict[str, float]:
+    """Return the known parts of a run that has ended, and its queries, for the history."""
+    if request.breakdown is None:
+        return {}
+    costs = parts_of(request, request.breakdown)
+    if "database" in costs:
+        costs["queries"] = request.queries
+    return costs

@@ -17,7 +17,7 @@ from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, TimedOut
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.database_turns import DatabaseLimit
-from greenworker.execution.scheduling.sampling import Sampler
+from greenworker.execution.scheduling.sampling import CallSampler
 from greenworker.execution.scheduling.symptoms import Symptom, symptom_of
 from greenworker.execution.scheduling.tally import RunTally
 from greenworker.execution.scheduling.waits import RATE, Wait
@@ -54,7 +54,7 @@ class TaskStats:
         self.received = 0  # requests, in total
         self.ended = 0  # runs, in total
         self.tally = RunTally()
-        self.sampler = Sampler()
+        self.sampler = CallSampler()
         self.running = 0
         self.waiting = 0
         self.asking = 0  # requests that are suspended briefly, with a claim to a slot
@@ -156,7 +156,7 @@ class Statistics(Middleware):
         self.connection_users: set[str] = set()  # the names that have used the database or waited for a pool
         self.hub_thread = threading.get_native_id() if is_green else None
         self.host_waits = HostWaits()  # a worker with [host PATTERN] replaces it with its own
-        self.samples = False  # whether it is enough to measure some of a busy name's runs; set by the worker
+        self.samples = False  # whether it is enough to observe some of a busy name's runs; set by the worker
         self._now = clock.monotonic
         self._observations: deque[tuple[TaskRun, Observation, float]] = deque(maxlen=MAX_OBSERVATIONS)
 
@@ -191,9 +191,7 @@ class Statistics(Middleware):
         run.database_time = 0
         run.database_uses = 0
         if self.samples:
-            weight = run.subject.weight = stats.sampler.weigh(now)
-            if now >= stats.sampler.watches_calls_until:
-                run.subject.call_weight = weight
+            run.subject.call_weight = stats.sampler.weigh(now)
 
     def on_observed(self, run: TaskRun, seen: Observation) -> None:
         self._observations.append((run, seen, self._now()))

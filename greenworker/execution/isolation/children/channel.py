@@ -78,11 +78,12 @@ class ReportKind(enum.IntEnum):
 
 
 class Usage(NamedTuple):
-    """What a run took, in seconds: in total, of computing, and of waiting for a core."""
+    """What a run took, in seconds: in total, of computing, and of waiting for a core. And its queries."""
 
     total: float
     cpu: float
     core_wait: float
+    queries: int = 0
 
 
 class JobResult(NamedTuple):

@@ -27,7 +27,7 @@ class ChildMeasures(Middleware):
         is_usual = request.name in child.names or child.retired
         child.names.add(request.name)
         times = self._later if is_usual else self._first
-        total, cpu, core_wait = child.usage
+        total, cpu, core_wait, _ = child.usage
         times[request.name].add(cpu, max(0.0, total - cpu - core_wait))
 
     def typical(self, name: str) -> TypicalRun | None:

@@ -124,6 +124,7 @@ class ChildProcess:
         self._request = request
         try:
             outcome, state, self.usage, retire, request.breakdown = self._run(request)
+            request.queries = self.usage.queries
             self.retired, after = self.retired or retire, hooks.after_child
         except (EOFError, OSError):
             reason = f"Worker exited prematurely: {_describe_exit(self._kill())}."
