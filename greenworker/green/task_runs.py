@@ -14,6 +14,8 @@ from greenworker.base.stopwatch import TimedConnectionWait
 from greenworker.green.garbage import after_settling
 from greenworker.green.rollback import has_transaction
 
+_pooled: WeakSet[object] = WeakSet()
+
 
 def green_run() -> CurrentRun | None:
     """Return the run that the caller works for, unless it has ended: a thread may outlive the task that started it."""
@@ -44,6 +46,15 @@ def note_connection(connection: object) -> None:
     run.connections.add(connection)
 
 
+def note_pooled(run: Any, connection: object) -> None:
+    """Record that a pool which looks for its own leaks has lent ``connection`` to the run.
+
+    If the run has opened it, a transaction in it at the run's end may well be that of the next borrower.
+    """
+    if run.connections and any(each is connection for each in run.connections):
+        _pooled.add(connection)
+
+
 def _close_dropped(run: Any) -> None:
     """A failed task's variables are in a cycle with its exception. An idle worker would keep their locks for ever."""
     if any(has_transaction(run, each) or _has_unowned_transaction(each) for each in run.connections):
@@ -52,7 +63,7 @@ def _close_dropped(run: Any) -> None:
 
 def _has_unowned_transaction(connection: Any) -> bool:
     """Where tasks take no turns, no transaction has an owner. So ask the driver. Only PostgreSQL's can tell."""
-    if not AS_IN_CELERY.is_set or getattr(connection, "closed", True):
+    if not AS_IN_CELERY.is_set or connection in _pooled or getattr(connection, "closed", True):
         return False
     return bool(connection.info.transaction_status)
 

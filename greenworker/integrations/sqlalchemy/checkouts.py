@@ -26,7 +26,7 @@ from greenworker.base.current import CurrentRun
 from greenworker.base.named_pool import NAMED_POOL
 from greenworker.green.garbage import after_settling, after_slot_exit
 from greenworker.green.shared import discard_thread_locals
-from greenworker.green.task_runs import at_run_end, green_run
+from greenworker.green.task_runs import at_run_end, green_run, note_pooled
 from greenworker.integrations.sqlalchemy.async_pools import skip_first_connect_lock, unbind_queue
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers, track_users
 from greenworker.integrations.sqlalchemy.turns import take_turns_with_sessions
@@ -108,6 +108,7 @@ class Checkouts:
         else:
             connection = self._connect(pool)
         held[connection] = holder
+        note_pooled(run, connection.dbapi_connection)
         return connection
 
     def _may_deadlock(self, pool: Any, run: CurrentRun, depth: int) -> bool:
