@@ -36,9 +36,14 @@ def install(threads: DriverThreads) -> None:
 
     @wraps(original)
     def connect(dsn: Any = None, connection_factory: Any = None, *args: Any, **kwargs: Any) -> Any:
-        if not kwargs.get("async") and not kwargs.get("async_"):
-            connection_factory = with_base(connection_factory or Connection, Connection)
-        return original(dsn, connection_factory, *args, **kwargs)
+        if kwargs.get("async") or kwargs.get("async_"):
+            return original(dsn, connection_factory, *args, **kwargs)
+        if threads.is_enabled:
+            return original(dsn, with_base(connection_factory or Connection, Connection), *args, **kwargs)
+        # It waits as in Celery's pool and tasks take no turns with it, so our classes would only slow it down.
+        connection = original(dsn, connection_factory, *args, **kwargs)
+        note_connection(connection)
+        return connection
 
     psycopg2.connect = connect
 

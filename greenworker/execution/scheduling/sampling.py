@@ -24,7 +24,7 @@ WATCH_AFTER_FAILURE = 10.0  # seconds
 
 USUAL_SHARE = 0.0025
 MAX_SHARE = 0.02
-FIRST_SAMPLES = 20  # a task name has too few until it has had these
+FIRST_SAMPLES = 5  # a task name has too few until it has had these
 SAMPLE_LIFETIME = 15.0  # seconds; it also has too few if its last one is older
 REFILL_INTERVAL = 0.1  # seconds; reading the CPU time is a system call
 # In seconds of CPU time

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar
 
-from greenworker.base.current import CurrentRun, running_request
+from greenworker.base.current import CurrentRun
 from greenworker.base.named_pool import AS_IN_CELERY
 from greenworker.green.aio.hub_calls import in_hub
 from greenworker.green.rollback import roll_back_on_stop
@@ -48,9 +48,8 @@ class SessionUsers:
     def _takes_turns(self) -> bool:
         return not self._is_async and SessionUsers.can_wait is not None and SessionUsers.can_wait()
 
-    def add_run(self) -> None:
-        run = run_of_slot()
-        if run is not None and not self._is_async and run not in self._runs:
+    def add_run(self, run: CurrentRun) -> None:
+        if not self._is_async and run not in self._runs:
             self._runs = [*self._running(), run]
 
     def belongs_to(self, run: object) -> bool:
@@ -87,8 +86,9 @@ def _roll_back(session: Any) -> None:
 
 
 def _on_use(session: Any, _subject: object = None) -> None:
-    if running_request() is not None:
-        users_of(session).add_run()
+    run = run_of_slot()
+    if run is not None:
+        users_of(session).add_run(run)
 
 
 def users_of(session: Any) -> SessionUsers:

@@ -9,6 +9,7 @@ Rules:
   silently detach them.
 * A run that only cleans up does not wait, because nothing in the Session is its own. The call is made at the start of
   the run's next turn, if it has one.
+* Where tasks switch as in Celery's pool, they take no turns, and the library gets its own methods back.
 """
 
 from __future__ import annotations
@@ -18,8 +19,9 @@ from functools import partial, wraps
 from typing import Any
 
 from greenworker.base.current import current_run, running_request
+from greenworker.base.named_pool import AS_IN_CELERY
 from greenworker.green.task_runs import at_run_end, run_of_slot
-from greenworker.integrations.calls.hooks import Method
+from greenworker.integrations.calls.hooks import Method, remove_wrapper
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers, users_of
 
 # The methods that use a transaction, and those that end it or discard the state of a Session's objects. Queries and
@@ -37,7 +39,8 @@ TRANSACTION_ENDINGS = ("commit", "rollback", "close")
 def take_turns_with_sessions(orm: Any) -> None:
     """Make a green run wait while another has a transaction or objects in the same Session."""
     if hasattr(orm.Session, "in_transaction"):  # since 1.4
-        _patch(orm.Session, ("__init__",), _noting_origin)
+        initialize = orm.Session.__init__
+        orm.Session.__init__ = wraps(initialize)(_noting_origin(initialize))  # rollbacks need it even without turns
         _patch(orm.Session, SESSION_METHODS, partial(_in_turn, _use))
         _patch(orm.Session, SESSION_ENDINGS, partial(_in_turn, _end))
         _patch(orm.SessionTransaction, ("__exit__",), partial(_ending_turn, "session"))
@@ -56,7 +59,9 @@ def take_turns_with_connections(engine: Any) -> None:
 def _patch(owner: type, names: tuple[str, ...], wrap: Callable[[Method], Method]) -> None:
     for name in names:
         if method := getattr(owner, name, None):
-            setattr(owner, name, wraps(method)(wrap(method)))
+            wrapper = wraps(method)(wrap(method))
+            setattr(owner, name, wrapper)
+            AS_IN_CELERY.when_set(partial(remove_wrapper, owner, name, wrapper))
 
 
 def _noting_origin(initialize: Method) -> Method:
