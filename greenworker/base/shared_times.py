@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import mmap
 import time
@@ -26,5 +27,6 @@ class SharedTimes:
         return time.monotonic() - marked_at if marked_at else math.inf
 
 
+@functools.lru_cache(maxsize=1_024)  # each checkout of a connection needs three
 def _slot(event: str, subject: str) -> int:
     return zlib.crc32(f"{event} {subject}".encode()) % SLOTS

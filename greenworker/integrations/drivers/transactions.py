@@ -11,6 +11,7 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from functools import cached_property
 from typing import ClassVar
 
 from greenworker.base.current import CurrentRun, current_run
@@ -39,9 +40,13 @@ class TransactionOwner:
         self._is_in_slot = True  # otherwise a thread that the owner has started has begun the transaction
         self._taken_at = 0.0  # monotonic
         self.thread_timeout = math.inf  # seconds: see ``_check_threads``
-        self._queue = threading.Lock()  # held by the first in line
         self._released: threading.Event | None = None
         self._contention: Contention | None = None  # from the first wait on, so that other connections pay nothing
+
+    @cached_property
+    def _queue(self) -> threading.Lock:
+        """The lock that the first in line holds. Most Sessions never need one."""
+        return threading.Lock()
 
     def enter(self) -> None:
         """Wait until the connection belongs to the calling task. Raise the driver's error on a timeout or deadlock."""

@@ -27,6 +27,7 @@ from greenworker.base.named_pool import NAMED_POOL
 from greenworker.green.garbage import after_settling, after_slot_exit
 from greenworker.green.shared import discard_thread_locals
 from greenworker.green.task_runs import at_run_end, green_run, note_pooled
+from greenworker.integrations.pools import with_reported_wait
 from greenworker.integrations.sqlalchemy.async_pools import skip_first_connect_lock, unbind_queue
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers, track_users
 from greenworker.integrations.sqlalchemy.turns import take_turns_with_sessions
@@ -88,7 +89,8 @@ class Checkouts:
     scoped_sessions: ClassVar[WeakSet[Any]] = WeakSet()  # those with a session for each thread
 
     def __init__(self, connect: Callable[[Any], Any], is_exhausted: Callable[[Any], bool]) -> None:
-        self._connect = connect
+        self._take = connect
+        self._connect = with_reported_wait(connect, is_exhausted)
         self._is_exhausted = is_exhausted
 
     def connect(self, pool: Any) -> Any:
@@ -102,14 +104,19 @@ class Checkouts:
             self._held[run] = WeakKeyDictionary()
             at_run_end(run, lambda: self._on_run_end(run))
         held = self._held[run]
-        depth = sum(each.is_valid and who == holder for each, who in list(held.items()))
-        if self._is_exhausted(pool) and self._may_deadlock(pool, run, depth):
-            connection = self._connect_spare(pool, depth)
+        if self._is_exhausted(pool):
+            connection = self._connect_exhausted(pool, run, holder)
         else:
-            connection = self._connect(pool)
+            connection = self._take(pool)
         held[connection] = holder
         note_pooled(run, connection.dbapi_connection)
         return connection
+
+    def _connect_exhausted(self, pool: Any, run: CurrentRun, holder: Holder) -> Any:
+        depth = sum(each.is_valid and who == holder for each, who in list(self._held[run].items()))
+        if self._may_deadlock(pool, run, depth):
+            return self._connect_spare(pool, depth)
+        return self._connect(pool)
 
     def _may_deadlock(self, pool: Any, run: CurrentRun, depth: int) -> bool:
         if NAMED_POOL.is_set and self.is_in_use(pool):  # The size was chosen for all tasks, and one can still finish.

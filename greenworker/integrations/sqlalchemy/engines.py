@@ -12,7 +12,7 @@ from greenworker.green.aio.turns import Turns
 from greenworker.green.hub_process import HUB_PROCESS
 from greenworker.green.task_runs import green_run
 from greenworker.integrations.calls.hooks import Method, MethodHook, install_hooks
-from greenworker.integrations.pools import PoolState, with_reported_wait, with_waiting
+from greenworker.integrations.pools import PoolState, with_waiting
 from greenworker.integrations.sqlalchemy.checkouts import Checkouts
 from greenworker.integrations.sqlalchemy.growth import growth
 from greenworker.integrations.sqlalchemy.sessions import SessionUsers
@@ -38,7 +38,7 @@ def install(threads: Any) -> None:
     def is_in_use(pool: Any) -> bool:
         return growth.nested_waiters > 0 or Checkouts.is_in_use(pool)
 
-    checkouts = Checkouts(with_reported_wait(queue_pool.connect, is_exhausted), is_exhausted)
+    checkouts = Checkouts(queue_pool.connect, is_exhausted)
     queue_pool.connect = with_waiting(
         checkouts.connect, lambda error: isinstance(error, timeout_error), describe, is_in_use=is_in_use
     )

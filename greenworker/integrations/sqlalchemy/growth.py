@@ -236,8 +236,9 @@ class EngineGrowth:
 
     def widen_default(self, pool: Any) -> None:
         """Let a pool of SQLAlchemy's default size serve as many tasks as prefork would, with one in each child."""
-        is_default = getattr(pool, "_max_overflow", None) == DEFAULT_OVERFLOW and pool.size() == DEFAULT_SIZE
-        if is_default and self._replaces_prefork:
+        if not self._replaces_prefork:
+            return
+        if getattr(pool, "_max_overflow", None) == DEFAULT_OVERFLOW and pool.size() == DEFAULT_SIZE:
             pool._max_overflow = max(DEFAULT_OVERFLOW, self._baseline - DEFAULT_SIZE)
 
     def _applies_to(self, engine: Any) -> bool:
