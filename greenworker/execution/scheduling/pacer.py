@@ -56,6 +56,7 @@ class Pacer:
     """The pacer for native threads and the solo pool, which start a task as soon as a slot is free."""
 
     is_watching = False  # a batch will start as soon as the loop is idle, so that ``wake`` is not needed
+    starts_at_once = True  # so while all slots are taken, no start depends on a check
 
     def __init__(self, start_batch: StartBatch) -> None:
         self._start_batch = start_batch
@@ -91,6 +92,8 @@ class Pacer:
 
 class LoopPacer(Pacer):
     """The pacer for green pools. Use it only in the hub's thread."""
+
+    starts_at_once = False
 
     def __init__(
         self,

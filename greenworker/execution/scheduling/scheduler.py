@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
-from greenworker.base.clock import Clock, Timer
+from greenworker.base.clock import Clock, Timer, TimerEntry
 from greenworker.execution.outcome import Outcome
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.gates.base import Divert, Gate, Suspend
@@ -30,6 +30,7 @@ from greenworker.pool.base import Job, Pool
 
 ANSWER_TIMEOUT = 0.5  # seconds for which a request that is suspended briefly keeps its claim to a slot
 SKIP_INTERVAL = 1.0  # seconds between searches for requests that have expired
+FULL_POOL_CHECKS = 5  # that are made as one while no task can start. Each wakes a thread, which takes 0.2 ms
 
 
 class Backlog(NamedTuple):
@@ -101,6 +102,8 @@ class Scheduler:
         self.waiting_for_starts = 0  # the suspended requests whose start a rate per key has reserved
         self._answered: deque[Request] = deque()  # the requests with a claim that have been resumed
         self._is_checking = False
+        self._check_due = 0.0
+        self._late_check: TimerEntry | None = None  # the next check, if it was put off because the pool is full
         self._retry_at = math.inf  # when the earliest timer that is set for a gate fires
         self._skip_at = 0.0  # when to search for expired requests next
 
@@ -285,6 +288,9 @@ class Scheduler:
                 self._start_answered(batch)
             self._start_most_urgent(batch, count)
             self._pacer.end(was_idle=count is None, has_more=bool(self._queue.length or self._answered))
+            if self._late_check is not None and self._pool.free_slots > 0:
+                self._late_check.cancel()
+                self._check_later()
             if batch.retry_at < min(self._retry_at, batch.now + CHECK_INTERVAL):
                 self._retry_at = batch.retry_at
                 self._timer.call_at(batch.retry_at, self._retry)
@@ -398,11 +404,17 @@ class Scheduler:
         self.wake()
 
     def _check_later(self) -> None:
-        due = self._now() + CHECK_INTERVAL
-        self._timer.call_at(due, functools.partial(self._check, due))
+        can_wait = self._pacer.starts_at_once and self._pool.free_slots <= 0
+        checks = FULL_POOL_CHECKS if can_wait else 1
+        due = self._check_due = self._now() + checks * CHECK_INTERVAL
+        entry = self._timer.call_at(due, functools.partial(self._check, due, checks))
+        self._late_check = entry if can_wait else None
 
-    def _check(self, due: float) -> None:
+    def _check(self, due: float, checks: int) -> None:
         with self._lock:
+            if due != self._check_due:  # it was replaced while it waited for the lock
+                return
+            self._late_check = None
             self._is_checking = bool(self._pool.pending)
             if not self._is_checking:
                 return
@@ -411,7 +423,7 @@ class Scheduler:
             overdue = [each for each in self._claims if now > self._suspended[each].since + ANSWER_TIMEOUT]
             for request in overdue:
                 self._end_claim(request)
-            self._sample_waits(now)
+            self._sample_waits(now, checks)
             for gate in self._gates:
                 gate.check(now)
             if now >= self._skip_at:
@@ -419,12 +431,12 @@ class Scheduler:
                 self.skip_stopped()
             self._pacer.check(now - due)
 
-    def _sample_waits(self, now: float) -> None:
+    def _sample_waits(self, now: float, checks: int) -> None:
         is_full = self._pool.free_slots <= 0
         for stats in {line.stats for line in self._queue.lines()}:
             if is_full:
                 stats.note_wait(SLOT, now)
-            stats.sample_wait(now)
+            stats.sample_wait(now, checks)
 
 
 def _backlog(stats: TaskStats, queue: str, now: float) -> Backlog:

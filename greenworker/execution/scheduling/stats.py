@@ -86,10 +86,10 @@ class TaskStats:
             self._wait = wait
             self._wait_at = now
 
-    def sample_wait(self, now: float) -> None:
-        """Update the share of the time in which its rate limit is the reason. Call this at regular intervals."""
+    def sample_wait(self, now: float, checks: int) -> None:
+        """Update the share of the time in which its rate limit is the reason. ``checks`` intervals have passed."""
         is_rate = self._rate_wait_at >= max(self._wait_at, now - WAIT_LIFETIME)
-        self._rate_share += RATE_WEIGHT * (is_rate - self._rate_share)
+        self._rate_share += checks * RATE_WEIGHT * (is_rate - self._rate_share)
 
     def held_by(self, now: float) -> Wait | None:
         """Return what mostly keeps its tasks from starting, or None if they start as fast as the loop allows."""
