@@ -6,7 +6,7 @@ A child process sends each observation to its worker. A host is ``name:port``. N
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, TypeGuard
 
 from greenworker.base.current import current_run
 
@@ -82,9 +82,24 @@ class ResultAwaited(NamedTuple):
     """The run has begun to wait for the result of another task."""
 
 
+class Earlier(NamedTuple):
+    """Steps of successful calls, which a child has held back, each with its monotonic time."""
+
+    steps: list[tuple[CallObservation, float]]
+
+
 type CallObservation = Connecting | CallStarted | CallEnded | BodyEnded
-type Observation = CallObservation | Swallowed | Caught | ReceiverFailed | ResultAwaited
+type Observation = CallObservation | Swallowed | Caught | ReceiverFailed | ResultAwaited | Earlier
 type Report = Callable[[Observation], None]
+
+
+def is_routine(seen: Observation) -> TypeGuard[CallObservation]:
+    """Return whether this is a step of a call in which nothing has gone wrong so far."""
+    if isinstance(seen, CallEnded):
+        return not seen.has_failed
+    if isinstance(seen, BodyEnded):
+        return not seen.refusal
+    return isinstance(seen, CallStarted | Connecting)
 
 
 def current_report() -> Report | None:

@@ -26,7 +26,7 @@ from types import FrameType
 from typing import Any
 
 from greenworker.base.current import CURRENT
-from greenworker.base.observations import Observation
+from greenworker.base.observations import CallObservation, Earlier, Observation, is_routine
 from greenworker.base.resources import is_listening, own_sockets, resident_bytes
 from greenworker.base.stopwatch import Stopwatch
 from greenworker.broker.delivery import Delivery
@@ -79,6 +79,7 @@ logger = logging.getLogger(__name__)
 
 SHORT_RUN = 0.01  # seconds
 STACK_INTERVAL = 2.0  # seconds
+MAX_HELD_STEPS = 200  # of calls, which are reported together
 
 
 def make_fork_server(worker: WorkController, close: Iterable[int], serve: Callable[..., None]) -> ForkServer:
@@ -154,6 +155,8 @@ class ChildWorker:
         self._interrupter = MainInterrupter(backend)  # a task may use gevent or eventlet itself
         self._main_thread = threading.get_native_id()  # a task goes on while another of its threads waits
         self._current: ChildRun | None = None
+        self._held_steps: list[tuple[CallObservation, float]] = []  # of calls; guarded by ``_send_lock``
+        self._held_for = 0  # the number of their job
         self._is_paused = self._has_long_jobs = False
         self._cpu_wait = 0.0  # at the end of the last job that was not short
         self._cpu_at_start = 0.0  # of the current job
@@ -311,8 +314,12 @@ class ChildWorker:
                 run.limits_started_at += seconds
 
     def _report_stack(self, thread: int) -> None:
-        """Tell the worker where a long task is. A signal would cut its system calls short, and wait for C code."""
+        """Tell the worker of a long task's calls, and where it is.
+
+        A signal would cut its system calls short, and wait for C code.
+        """
         self._timer.call_later(STACK_INTERVAL, partial(self._report_stack, thread))
+        self._write(b"")
         run = self._current
         if run is not None and run.interruptible and time.monotonic() - run.subject.started_at >= STACK_INTERVAL / 2:
             frames = with_coroutine([(each, each.f_lineno) for each in thread_stack(thread)])
@@ -350,10 +357,26 @@ class ChildWorker:
         if plain:
             with suppress(TypeError):  # a RemoteValue
                 data = pickle.dumps(message)
-        data = frame(data or dumps_with_errors(message))
+        self._write(frame(data or dumps_with_errors(message)))
+
+    def hold_back(self, number: int, step: CallObservation) -> None:
+        """Keep a step of a call in job ``number`` for the next report, or that of the timer."""
+        with self._send_lock:
+            if number != self._held_for or len(self._held_steps) >= MAX_HELD_STEPS:
+                self._write(b"")
+            self._held_for = number
+            self._held_steps.append((step, time.monotonic()))
+
+    def _write(self, data: bytes) -> None:
+        """Write the steps that are held back, and then ``data``."""
         # If the worker has died, this process is about to be killed. Until then, an error here would fail its task.
         with self._send_lock, suppress(ConnectionError):
-            self._reports.sendall(data)
+            if self._held_steps:
+                report = int(ReportKind.OBSERVED), (self._held_for, Earlier(self._held_steps))
+                self._held_steps = []
+                data = frame(pickle.dumps(report)) + data
+            if data:
+                self._reports.sendall(data)
 
     def _send_event(self, kind: str, fields: Mapping[str, Any]) -> None:
         self.send(ReportKind.EVENT, (kind, dict(fields)))
@@ -417,6 +440,7 @@ class ChildRun:
         self.interrupted: BaseException | None = None
         self._child = child
         self._has_limits = job.has_limits
+        self._may_report_late = job.may_report_late  # until something goes wrong
         self.limits_started_at: float | None = None  # while the worker keeps time limits for it
         self._interruptible = False
         self._pid = os.getpid()
@@ -453,9 +477,13 @@ class ChildRun:
 
     def observe(self, seen: Observation) -> None:
         """Pass on what a hook has seen the task do."""
-        if os.getpid() == self._pid:
-            with suppress(ConnectionError):  # the worker has died, which must not change the task's call
-                self._child.send(ReportKind.OBSERVED, (self.number, seen))
+        if os.getpid() != self._pid:
+            return
+        if self._may_report_late and is_routine(seen):
+            self._child.hold_back(self.number, seen)
+        else:
+            self._may_report_late = False
+            self._child.send(ReportKind.OBSERVED, (self.number, seen))
 
     def start_body(self) -> ChildRun:
         """Have the worker start the time limits."""

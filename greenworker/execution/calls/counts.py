@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from greenworker.base.observations import BodyEnded, CallEnded, CallStarted, Caught, Connecting, Observation, Swallowed
+from greenworker.base.observations import BodyEnded, CallEnded, CallStarted, Caught, Connecting, Earlier, Observation, Swallowed
 from greenworker.execution.calls.callers import Caller
 from greenworker.execution.calls.hosts import RECENT, Host, StartedCall
 
@@ -76,6 +76,12 @@ class CallCounts:
         elif isinstance(seen, Swallowed):
             run.has_retried |= seen.is_retry
             run.has_logged_error |= not seen.is_retry
+
+    def on_earlier(self, task: Caller, run: Observed, seen: Earlier, now: float) -> None:
+        for step, at in seen.steps:
+            if isinstance(step, CallStarted):
+                self._host(step.host).note_late_report(now)
+            self.on_observed(task, run, step, at)
 
     def _on_call_started(self, task: Caller, run: Observed, seen: CallStarted, now: float) -> None:
         if len(run.open_calls) >= MAX_OPEN_CALLS:

@@ -14,6 +14,7 @@ WINDOW = 60.0  # seconds that a host's figures cover, roughly
 RECENT = 600.0  # seconds for which swallowed refusals are reported
 OUTAGE_REFUSALS = 20  # in a row
 CUSTOMER_REFUSALS = 5  # in a row, before a host is reported that only some runs of a task call
+MAX_REPORT_DELAY = 2.0  # seconds for which a child holds back its calls
 RATE_ANSWERS = 2  # times the slowest answer. A service that only limits the calls at once has room again sooner
 
 
@@ -57,6 +58,7 @@ class Host:
         self.last_failure = ""
         self.failed_at = -math.inf
         self._sampled_at = -math.inf
+        self._reported_late_at = -math.inf
         # These sums fade, so that they cover about WINDOW.
         self._faded_at = -math.inf
         self._recent_calls = 0.0
@@ -72,6 +74,10 @@ class Host:
         self._refusing_since = math.inf  # without an answer in between
         self._in_a_row = 0  # refusals since then
         self._limits_rate = False
+
+    def note_late_report(self, now: float) -> None:
+        """Note that a child has held back a call, so that ``open_calls`` may lack those of the other children."""
+        self._sampled_at = self._reported_late_at = now
 
     def count_start(self, task: str, now: float, weight: int = 1) -> StartedCall:
         self.calls += weight
@@ -149,10 +155,14 @@ class Host:
         # A fading sum takes minutes to fill: after one, it has only 63 % of that minute's calls.
         windows = max(now - self._recent_since, 0.001) / WINDOW
         filled = (1 - math.exp(-windows)) / min(windows, 1.0)
+        running = self.open_calls
+        if now < self._reported_late_at + MAX_REPORT_DELAY:
+            average_running = self._recent_seconds / (WINDOW * (1 - math.exp(-windows)))
+            running = max(running, min(round(average_running), math.ceil(self._recent_calls)))
         return {
             "host": self.name,
             "tasks": sorted(self.callers),
-            "running": self.open_calls,
+            "running": running,
             "seconds": self._recent_seconds / self._recent_calls if has_calls else None,
             "calls_per_minute": round(self._recent_calls / filled),
             "refusals_per_minute": round(self._recent_refusals / filled),
@@ -194,7 +204,7 @@ class Host:
 
     def _fade(self, now: float) -> None:
         weight = math.exp(min(0.0, self._faded_at - now) / WINDOW)
-        self._faded_at = now
+        self._faded_at = max(self._faded_at, now)  # a late report has an earlier time
         self._recent_calls *= weight
         self._recent_refusals *= weight
         self._recent_seconds *= weight

@@ -6,8 +6,10 @@ Rules:
   that have too few samples. What a run has cost beyond the budget is saved afterwards.
 * Up to QUIET_RATE runs of a name a second, all calls are observed, because the sample of a single burst would be too
   small to trust. Of more runs, a random SAMPLED_RATE are, each of which stands for several.
-* The counts of runs, queries and failed calls are exact. After a failed call, all calls are observed for a while,
-  because the reports on a service that refuses calls have to know how many were open.
+* Each report of a child wakes its worker. So after a name's first runs, a child reports all its successful calls
+  together, with the run's next other report.
+* The counts of runs, queries and failed calls are exact. After a failed call, all calls are reported at once for a
+  while, because the reports on a service that refuses calls have to know how many were open.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from random import Random
 QUIET_RATE = 200  # runs a second, like the next
 SAMPLED_RATE = 50
 WATCH_AFTER_FAILURE = 10.0  # seconds
+WATCHED_RUNS = 10  # the first ones of a name
 
 USUAL_SHARE = 0.0025
 MAX_SHARE = 0.02

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from greenworker.base.clock import Clock
-from greenworker.base.observations import CallEnded, Observation, ReceiverFailed, ResultAwaited
+from greenworker.base.observations import CallEnded, Earlier, Observation, ReceiverFailed, ResultAwaited
 from greenworker.broker.limits.calls.waits import HostWaits
 from greenworker.execution.calls.callers import Caller
 from greenworker.execution.calls.counts import CallCounts, Observed
@@ -17,7 +17,7 @@ from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, TimedOut
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.database_turns import DatabaseLimit
-from greenworker.execution.scheduling.sampling import CallSampler
+from greenworker.execution.scheduling.sampling import WATCHED_RUNS, CallSampler
 from greenworker.execution.scheduling.symptoms import Symptom, symptom_of
 from greenworker.execution.scheduling.tally import RunTally
 from greenworker.execution.scheduling.waits import RATE, Wait
@@ -129,6 +129,12 @@ class TaskRun(JobRun):
     database_time: float
     database_uses: int
 
+    @property
+    def may_report_late(self) -> bool:
+        """Whether its child may hold back the reports of successful calls."""
+        is_watched = self.stats.started_at < self.stats.sampler.watches_calls_until
+        return self.stats.ended >= WATCHED_RUNS and not is_watched
+
     def on_pool_wait(self, change: int) -> None:
         """Note that its task begins (1) or ends (-1) a wait for a library's connection pool, in any thread."""
         if self.request is not None:
@@ -216,7 +222,10 @@ class Statistics(Middleware):
                 run.stats.sampler.on_failed_call(at)
             if run.observed is None:
                 run.observed = Observed()
-            self.calls.on_observed(run.stats.caller, run.observed, seen, at)
+            if isinstance(seen, Earlier):
+                self.calls.on_earlier(run.stats.caller, run.observed, seen, at)
+            else:
+                self.calls.on_observed(run.stats.caller, run.observed, seen, at)
 
     # --- after a run ------------------------------------------------------------------------------------------------
 

@@ -43,6 +43,7 @@ class Job(NamedTuple):
     acks_late: bool
     has_limits: bool
     state: Any
+    may_report_late: bool = False  # its successful calls: see ``execution/scheduling/sampling``
 
     def flatten(self) -> tuple[Any, ...]:
         """Return it as plain tuples. Pickle looks up each class on both sides, which takes longer than all the rest."""

@@ -157,6 +157,7 @@ class ChildProcess:
             request.acks_late,
             bool(request.time_limit or request.soft_time_limit),
             self._services.handoff.export(request, self.pid),
+            getattr(request.run, "may_report_late", False),
         )
         self._jobs.sendall(frame(pickle.dumps(job.flatten())))
         while True:
