@@ -249,6 +249,8 @@ class Pacing:
             wait = self._pacer.update(now, self._load(source), self._prefetch.base)
             self._due_at = now + self._pacer.interval
             self._prefetch.pace(source, self._pacer.count)
+        elif self._parts.pool.pending and self._parts.pool.free_slots <= 0:
+            wait = SLOW_INTERVAL  # nothing could start, so the update that was skipped is not worth a wake-up
         if self._ends_with_backlog and not self._parts.pool.pending:
             self._ends_with_backlog = False
             self._review_at = now
