@@ -21,7 +21,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from greenworker.base.stopwatch import Breakdown
-from greenworker.execution.outcome import Outcome
+from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.protocol.display import RemoteValue, bounded_repr, safe_str
 from greenworker.protocol.message import Envelope, TaskMessage
 
@@ -99,12 +99,15 @@ class JobResult(NamedTuple):
     def flatten(self) -> tuple[Any, ...]:
         """See ``Job.flatten``."""
         breakdown = self.breakdown and tuple(self.breakdown)
-        return self.outcome, self.state, tuple(self.usage), self.retire, breakdown
+        has_returned_none = type(self.outcome) is Succeeded and self.outcome.value is None
+        return None if has_returned_none else self.outcome, self.state, tuple(self.usage), self.retire, breakdown
 
     @classmethod
     def unflatten(
-        cls, outcome: Outcome, state: Any, usage: tuple[float, ...], retire: bool, breakdown: Any
+        cls, outcome: Outcome | None, state: Any, usage: tuple[float, ...], retire: bool, breakdown: Any
     ) -> JobResult:
+        if outcome is None:
+            outcome = Succeeded(None)
         return cls(outcome, state, Usage(*usage), retire, breakdown and Breakdown(*breakdown))
 
 
