@@ -123,7 +123,8 @@ class Scheduler:
             self._queue.add(request, stats, is_first)
             self._pool.pending += 1
             is_awake = self._is_checking and self._pacer.is_watching
-            if not is_awake:
+            must_wait_for_slot = self._late_check is not None and self._pool.free_slots <= 0
+            if not (is_awake or must_wait_for_slot):
                 self._wake()
 
     def remove(self, request: Request) -> bool:
