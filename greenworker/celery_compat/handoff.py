@@ -11,6 +11,8 @@ import logging
 import multiprocessing.util
 import signal
 import threading
+from dataclasses import fields
+from operator import attrgetter
 from time import monotonic
 from typing import Any, NamedTuple, cast
 
@@ -44,12 +46,11 @@ class Failure(NamedTuple):
     traceback: str
 
 
-class TraceReport(NamedTuple):
-    """What running a task has left in the child's CeleryRequest, and in Celery's Request."""
+# What running a task has left in the child: the fields of its TraceState, the calls to Celery's Request, and the repr
+# and type name of its return value. Plain tuples, because pickling two classes took a fifth of an empty task's time.
+type TraceReport = tuple[tuple[Any, ...], list[tuple[str, tuple[Any, ...]]], tuple[str, str] | None]
 
-    trace: TraceState
-    calls: list[tuple[str, tuple[Any, ...]]]
-    returned: tuple[str, str] | None  # the repr of the return value, and the name of its type
+_trace_values = attrgetter(*(each.name for each in fields(TraceState)))
 
 
 class RecordingRequest(BaseRequest):  # type: ignore[misc]
@@ -120,9 +121,9 @@ class CeleryHandoff(Handoff):
             request.revoke_reporter.join()  # it takes no longer than the slot would need for the same writes
         if state is None:
             return outcome
-        trace = state.trace
-        request.trace = trace
-        for name, args in state.calls:
+        values, calls, returned = state
+        trace = request.trace = TraceState(*values)
+        for name, args in calls:
             args = tuple(exception_info(*each) if isinstance(each, Failure) else each for each in args)  # noqa: PLW2901
             if name != "on_success":
                 getattr(request.celery, name)(*args)
@@ -130,7 +131,7 @@ class CeleryHandoff(Handoff):
                 request.celery.on_success(args)
         if trace.requeue is not None and not isinstance(outcome, Rejected):
             return Rejected(str(outcome.error), trace.requeue)
-        return outcome if state.returned is None else Succeeded(RemoteValue(*state.returned))
+        return outcome if returned is None else Succeeded(RemoteValue(*returned))
 
     def crashed(self, request: Request, reason: str) -> Outcome:
         """See Handoff. The settler reports this to Celery's Request, which applies ``reject_on_worker_lost``."""
@@ -168,7 +169,7 @@ class CeleryHandoff(Handoff):
             returned = bounded_repr(outcome.value), type(outcome.value).__name__
             outcome = Succeeded(None)
         calls = request.celery.calls if request.has_celery_request else []
-        return outcome, TraceReport(request.trace, calls, returned)
+        return outcome, (_trace_values(request.trace), calls, returned)
 
 
 def _report_terminated(request: CeleryRequest, outcome: Revoked) -> None:

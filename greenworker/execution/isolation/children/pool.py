@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
-from functools import partial
 from itertools import count
 
-from greenworker.base.clock import TimerEntry
 from greenworker.execution.isolation.children.process import KILL_DELAY, ChildProcess, ChildServices
 
 IDLE_TIMEOUT = 60.0  # seconds
@@ -26,7 +25,8 @@ class ChildPool:
         self._services = services
         self._lock = threading.Lock()
         self._busy: set[ChildProcess] = set()
-        self._idle: dict[ChildProcess, TimerEntry] = {}
+        self._idle: dict[ChildProcess, float] = {}  # since when (monotonic), the most recently used last
+        self._is_expiring = False  # one timer serves all children, since one for each task's end is dear
         self._indexes = {own_index}  # and those of the children that are starting, busy or idle
         self._stopping: dict[int, threading.Thread] = {}  # by the child's index
 
@@ -61,13 +61,9 @@ class ChildPool:
 
     def _take_idle(self) -> ChildProcess | None:
         with self._lock:
-            idle = list(self._idle)
-            if not idle:
+            if not self._idle:
                 return None
-            child = idle[-1]  # the most recently used, so that the others can time out
-            entry = self._idle.pop(child)
-        entry.cancel()
-        return child
+            return self._idle.popitem()[0]  # the most recently used, so that the others can time out
 
     def release(self, child: ChildProcess) -> None:
         """Take back a child whose task has ended."""
@@ -78,16 +74,31 @@ class ChildPool:
             self._rest(child)
 
     def _rest(self, child: ChildProcess) -> None:
-        self._idle[child] = self._services.timer.call_later(IDLE_TIMEOUT, partial(self._expire, child))
-
-    def _expire(self, child: ChildProcess) -> None:
         with self._lock:
-            if child in self._idle and self._is_kept(child):
-                self._rest(child)
-                return
-            entry = self._idle.pop(child, None)
-        if entry is not None:
+            self._idle[child] = time.monotonic()
+            if not self._is_expiring:
+                self._is_expiring = True
+                self._services.timer.call_later(IDLE_TIMEOUT, self._expire)
+
+    def _expire(self) -> None:
+        """Stop the children that have been idle for too long, and look again when the next one has."""
+        now = time.monotonic()
+        while (child := self._take_expired(now)) is not None:
             self._retire(child)
+        with self._lock:
+            self._is_expiring = bool(self._idle)
+            if self._idle:
+                self._services.timer.call_later(min(self._idle.values()) + IDLE_TIMEOUT - now, self._expire)
+
+    def _take_expired(self, now: float) -> ChildProcess | None:
+        with self._lock:
+            expired = [child for child, since in self._idle.items() if now >= since + IDLE_TIMEOUT]
+            for child in expired:
+                if not self._is_kept(child):
+                    del self._idle[child]
+                    return child
+                self._idle[child] = now
+        return None
 
     def _retire(self, child: ChildProcess) -> None:
         thread = threading.Thread(target=child.stop, name="child-exit", daemon=True)

@@ -159,7 +159,7 @@ class ChildProcess:
             self._services.handoff.export(request, self.pid),
             getattr(request.run, "may_report_late", False),
         )
-        self._jobs.sendall(frame(pickle.dumps(job.flatten())))
+        self._send_job(frame(pickle.dumps(job.flatten())))
         while True:
             kind, value = self._receiver.receive()
             if kind == ReportKind.DONE:
@@ -183,6 +183,12 @@ class ChildProcess:
                 self._services.handoff.note_successor(request)
             else:
                 self._on_report(kind, value)
+
+    def _send_job(self, data: bytes) -> None:
+        """A socket with a timeout polls before it sends, but that of an idle child always has some room."""
+        sent = posix.write(self._jobs.fileno(), data)
+        if sent < len(data):
+            self._jobs.sendall(memoryview(data)[sent:])
 
     def call(self, function: Callable[[], Any], on_sent: Callable[[int], object]) -> Any:
         """Return the result of ``function``, which must be picklable. Raise WorkerLostError if the child dies."""
