@@ -284,9 +284,19 @@ def default_cell(title: str, task: str, count: int) -> Cell:
         WITHOUT_FLAGS,
         (
             Goal("times the tasks/s of prefork", ratio(*WITHOUT_FLAGS, TASKS), least=0.9),
-            Goal("times its CPU time", ratio(*WITHOUT_FLAGS, CPU), most=1.1),
+            Goal("times its CPU time", ratio(*WITHOUT_FLAGS, CPU), most=1),
             Goal("times its memory", ratio(*WITHOUT_FLAGS, mixed.PSS), most=1.1),
         ),
+    )
+
+
+def workflows_cell(slots: int, count: int) -> Cell:
+    workers = f"greenworker (workflows, {slots})", f"celery (workflows, {slots})"
+    return Cell(
+        f"A workflow of 100 SQLAlchemy queries in threads, with `-P gevent -c {slots}`",
+        partial(django_tasks.backlog, task="workflow", counts=(count, count)),
+        workers,
+        (Goal("times the CPU time of Celery", ratio(*workers, CPU), most=1),),
     )
 
 
@@ -396,6 +406,8 @@ CELLS = {
     "default-webhook": default_cell("Read a row, post it to a server that takes 200 ms, write the row", "deliver", 100),
     "default-orm": default_cell("One ORM update", "update", 3_000),
     "default-empty": default_cell("An empty task", "empty", 5_000),
+    "workflows-4": workflows_cell(4, 150),
+    "workflows-50": workflows_cell(50, 300),
     "django-https": django_cell(
         "Webhook: read a row, `requests.post` over HTTPS, write the row",
         "deliver",

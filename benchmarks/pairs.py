@@ -108,7 +108,7 @@ PAIRS = {
             "workflow",
             count,
         )
-        for slots, count in ((4, 100), (50, 300))
+        for slots, count in ((4, 150), (50, 300))
     },
     "streams-requests": Pair(
         "A chunk with requests, against Celery's gevent pool", STREAMING, STREAMING_GEVENT, "stream_requests"

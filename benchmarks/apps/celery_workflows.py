@@ -21,7 +21,7 @@ from benchmarks.work import BROKER, RESULTS, tally
 
 THREADS = 2
 STEPS = 20  # of five queries each
-ROUNDS_OF_COMPUTING = 8  # in each step
+ROUNDS_OF_COMPUTING = 16  # in each step
 CALL_SECONDS = 0.005  # for which a step waits, as if for a service
 POLL_INTERVAL = 0.001
 QUEUE_TIMEOUT = 0.1
