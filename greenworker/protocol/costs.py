@@ -105,7 +105,7 @@ def breakdown_of(costs: Costs) -> dict[str, Any]:
     """Return the seconds of each part, or None where that is unknown; and the queries and the hosts, slowest first."""
     total, measured = costs.get("seconds", 0.0), sum(costs.get(part, 0.0) for part in PARTS)
     rest = total - measured
-    scale = total / measured if measured > total > 0 else 1  # the parts of a busy task are estimated from a sample
+    scale = total / measured if measured > total > 0 else 1  # the parts are estimated from a sample
     parts = {part: scale * costs[part] if part in costs else None for part in PARTS}
     hosts = {key.removeprefix(HOST): scale * seconds for key, seconds in costs.items() if key.startswith(HOST)}
     return {

@@ -147,8 +147,8 @@ class WorkerSettings:
         True,
         Boolean(),
         "Split each run's time into CPU time, queries, calls and waits, for greenworker top, the dashboard and the "
-        "metrics. Of a task name with more than 200 green runs a second, only a sample is timed, unless [task] "
-        "history is on. See docs/how-to/history.md.",
+        "metrics. Unless [task] history is on, only a sample is timed, for at most 2 % of the CPU time. "
+        "See docs/how-to/history.md.",
     )
     shared_places: tuple[str, ...] = setting(
         (),

@@ -42,6 +42,7 @@ from greenworker.execution.middleware.signals import Signals
 from greenworker.execution.middleware.start_context import StartContext
 from greenworker.execution.middleware.task_keys import KeyCounts, KeysInLog
 from greenworker.execution.middleware.time_limits import FixedTimeLimits
+from greenworker.execution.middleware.timing_budget import TimingBudget
 from greenworker.execution.middleware.unique import UniqueLocks
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.scheduling.dispatch import Dispatcher
@@ -52,7 +53,6 @@ from greenworker.execution.scheduling.gates.one_at_a_time import OneAtATimeGate
 from greenworker.execution.scheduling.gates.quarantine import PoisonDetector
 from greenworker.execution.scheduling.gates.rate import RateGate
 from greenworker.execution.scheduling.gates.task_controls import TaskControls
-from greenworker.execution.scheduling.sampling import TimingBudget
 from greenworker.execution.scheduling.scheduler import Scheduler
 from greenworker.execution.settlement import Settler
 from greenworker.execution.subprocesses import track_subprocesses

@@ -4,11 +4,20 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from greenworker.base.observations import BodyEnded, CallEnded, CallStarted, Caught, Connecting, Earlier, Observation, Swallowed
+from greenworker.base.observations import (
+    BodyEnded,
+    CallEnded,
+    CallStarted,
+    Caught,
+    Connecting,
+    Earlier,
+    Observation,
+    Swallowed,
+)
 from greenworker.execution.calls.callers import Caller
 from greenworker.execution.calls.hosts import RECENT, Host, StartedCall
 
@@ -162,12 +171,14 @@ class CallCounts:
 
     # --- reports ----------------------------------------------------------------------------------------------------
 
-    def services(self, now: float, also: Iterable[str] = ()) -> dict[str, dict[str, Any]]:
+    def services(
+        self, now: float, also: Iterable[str] = (), count_runs: Callable[[str], int] = lambda task: 0
+    ) -> dict[str, dict[str, Any]]:
         """Describe the busiest hosts, those that have failed most often in a row, and ``also`` these."""
         called = (each for each in self._hosts.values() if each.calls)
         busiest = heapq.nlargest(MAX_LISTED, called, key=lambda each: each.activity(now))
         listed = [*busiest, *self._worst_first(now)[:MAX_LISTED_FAILING], *map(self._host, also)]
-        return {each.name: each.describe(now) for each in listed}
+        return {each.name: each.describe(now, count_runs) for each in listed}
 
     def failing_hosts(self, now: float) -> dict[str, Any]:
         """Count the hosts whose last call has failed, and describe the worst."""

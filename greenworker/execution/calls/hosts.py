@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -148,17 +149,17 @@ class Host:
         is_refusing_service = bool(self.users) and now < self._refused_at + RECENT
         return is_refusing_service, self.open_calls + self._recent_calls
 
-    def describe(self, now: float) -> dict[str, Any]:
-        """Return its row in ``inspect services``."""
+    def describe(self, now: float, count_runs: Callable[[str], int]) -> dict[str, Any]:
+        """Return its row in ``inspect services``. ``count_runs`` returns how many tasks of a name are running."""
         self._fade(now)
         has_calls = self._recent_calls > 0.01
         # A fading sum takes minutes to fill: after one, it has only 63 % of that minute's calls.
         windows = max(now - self._recent_since, 0.001) / WINDOW
         filled = (1 - math.exp(-windows)) / min(windows, 1.0)
         running = self.open_calls
-        if now < self._reported_late_at + MAX_REPORT_DELAY:
-            average_running = self._recent_seconds / (WINDOW * (1 - math.exp(-windows)))
-            running = max(running, min(round(average_running), math.ceil(self._recent_calls)))
+        if now < self._reported_late_at + MAX_REPORT_DELAY:  # short calls are reported only once they have ended
+            average = round(self._recent_seconds / (WINDOW * (1 - math.exp(-windows))))
+            running = max(running, min(average, sum(map(count_runs, self.callers))))
         return {
             "host": self.name,
             "tasks": sorted(self.callers),

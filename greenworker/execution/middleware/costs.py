@@ -3,7 +3,7 @@
 It runs for every task, so it only adds to a few numbers and takes no lock. With thread slots, concurrent updates may
 occasionally be lost. The totals never decrease: each reader subtracts what it has seen before.
 
-Only some runs are timed (``execution/scheduling/sampling``). The time of the others is divided as that of the recent
+Only some runs are timed (``timing_budget``). The time of the others is divided as that of the recent
 samples was. So the parts add up to the run time in every interval, even in one without a sample.
 """
 
@@ -18,9 +18,9 @@ from typing import Any
 from greenworker.base.clock import Timer
 from greenworker.base.stopwatch import Breakdown, Stopwatch
 from greenworker.execution.middleware.base import Hook, Middleware
+from greenworker.execution.middleware.timing_budget import TimingBudget
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, Succeeded, TimedOut
 from greenworker.execution.request import Request
-from greenworker.execution.scheduling.sampling import TimingBudget
 from greenworker.green.switch_timer import SwitchTimer
 from greenworker.integrations.registry import ACTIVE, registry
 from greenworker.protocol.costs import BOUNDS, HOST, RUN_KEYS, WAIT_KEYS, CostsByName, costs_since, host_key

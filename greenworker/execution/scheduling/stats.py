@@ -176,7 +176,7 @@ class Statistics(Middleware):
         waits = self.host_waits.report()
         with self.lock:
             self.apply_observations()
-            rows = self.calls.services(self._now(), also=waits)
+            rows = self.calls.services(self._now(), also=waits, count_runs=lambda task: self.by_name[task].running)
         for host, row in rows.items():
             row.update(waits.get(host, NO_WAITS))
         return rows

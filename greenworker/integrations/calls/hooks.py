@@ -6,7 +6,7 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from greenworker.base.introspection import signature_of
 
@@ -31,16 +31,23 @@ def install_hooks(module: str, *hooks: MethodHook) -> None:
     for owner, hook in zip(owners, hooks, strict=True):
         original = getattr(owner, hook.method)
         if getattr(original, "greenworker_hook", None) != hook:  # httpx2.alias_httpx() gives one module both names
-            setattr(owner, hook.method, _wrap(original, hook))
+            _set_hook(owner, hook, original)
 
 
 def remove_wrapper(owner: type, name: str, wrapper: Any) -> None:
     """Take ``wrapper`` off a method, also from under a hook. Leave it if the project has wrapped the method again."""
+    original = wrapper.__wrapped__
     method = getattr(owner, name)
     if method is wrapper:
-        setattr(owner, name, wrapper.__wrapped__)
+        setattr(owner, name, original)
     elif hasattr(method, "greenworker_hook") and getattr(method, "__wrapped__", None) is wrapper:
-        setattr(owner, name, _wrap(wrapper.__wrapped__, method.greenworker_hook))
+        _set_hook(owner, method.greenworker_hook, original)
+
+
+def _set_hook(owner: type, hook: MethodHook, original: Method) -> None:
+    wrapper: Any = _wrap(original, hook.call)
+    wrapper.greenworker_hook = hook
+    setattr(owner, hook.method, wrapper)
 
 
 def _has_parameters(method: Any, expected: tuple[str, ...]) -> bool:
@@ -54,15 +61,11 @@ def _has_parameters(method: Any, expected: tuple[str, ...]) -> bool:
     return names[: len(expected)] == expected
 
 
-def _wrap(original: Method, hook: MethodHook) -> Method:
-    call = hook.call
-
+def _wrap(original: Method, call: Method) -> Method:
     def observed(*args: Any, **kwargs: Any) -> Any:
         return call(original, *args, **kwargs)
 
     async def observed_async(*args: Any, **kwargs: Any) -> Any:
         return await call(original, *args, **kwargs)
 
-    wrapper: Any = functools.wraps(original)(observed_async if inspect.iscoroutinefunction(call) else observed)
-    wrapper.greenworker_hook = hook
-    return cast("Method", wrapper)
+    return functools.wraps(original)(observed_async if inspect.iscoroutinefunction(call) else observed)

@@ -9,6 +9,7 @@ import pytest
 
 from greenworker.base.resources import cpu_count
 from greenworker.control.diagnosis.model import MIN_BURSTS
+from greenworker.execution.scheduling.sampling import WATCHED_RUNS
 from tests.conftest import skip_or_fail
 from tests.support.monitoring import browser
 from tests.support.polling import wait_until
@@ -66,6 +67,19 @@ def test_refusals_are_seen_and_calls_are_unchanged(shared, place, library):
         assert re.search("Connect|URLError", shared.run(f"{place}.fetch", f"{scheme}://{host}/", library)[0])
     assert refusals(shared, host) == 4
     assert "secret" not in json.dumps(shared.inspect("services"))
+
+
+@pytest.mark.full
+def test_the_calls_that_a_child_holds_back_are_counted_and_a_long_one_is_shown(shared):
+    service = Service(seconds=0)
+    with service.running(free_port()) as host:
+        count = 3 * WATCHED_RUNS
+        assert all(shared.run("child.report", host, count=count))
+        assert shared.inspect("services")[host]["calls_per_minute"] == pytest.approx(count, abs=2)
+    slow = Service(seconds=15)
+    with slow.running(free_port()) as host:
+        shared.scene.celery.send_task("child.report", [host])
+        wait_until(lambda: shared.inspect("services").get(host, {}).get("running") == 1)
 
 
 @libraries

@@ -123,6 +123,28 @@ def test_a_failed_task_does_not_keep_its_locks(project: Project, server: Postgre
         wait_until(lambda: not server.execute("SELECT 1 FROM pg_stat_activity WHERE state = 'idle in transaction'"))
 
 
+@pytest.mark.full
+def test_a_task_pays_for_no_turns_no_false_leaks_and_few_timings(project: Project) -> None:
+    with project.worker(OURS, "gevent", "-c", "4"):
+        assert project.run("project.wrappers") == {"files": ["hooks.py", "queries.py"], "driver": "psycopg2.extensions"}
+        (borrower,) = project.send("borrow", [()])
+        project.run("project.open_for_others")
+        project.run("project.end_borrowing")
+        assert outcomes([borrower]) == [[]]
+
+        are_traced = [project.run("project.switch_often") for _ in range(10)]
+        assert are_traced[0]
+        assert sum(are_traced) <= 3
+
+        def costs() -> dict[str, float]:
+            (reply,) = project.client.control.broadcast("task_costs", reply=True, limit=1, timeout=20)[0].values()
+            return reply["tasks"]["project.switch_often"]
+
+        wait_until(lambda: costs()["runs"] == 10)
+        assert costs()["queries"] == 10
+        assert costs()["database"] > 0.05
+
+
 def test_a_wait_for_the_server_lets_no_task_between_two_transactions(project: Project, server: Postgres) -> None:
     results = project.send("add_one_in_two_transactions", [(True,), (True,), (False,)] * 100)
     with project.worker(OURS, "gevent", "-c", "200"):

@@ -13,6 +13,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
+from traceback import extract_stack
 
 import certifi
 import httpx
@@ -20,7 +21,7 @@ import httpx2
 import psycopg
 import psycopg2
 from celery import Celery
-from sqlalchemy import create_engine, text
+from sqlalchemy import create_engine, event, text
 from sqlalchemy.orm import scoped_session, sessionmaker
 
 app = Celery("project", broker=os.environ["BROKER"], backend=os.environ["BROKER"])
@@ -30,6 +31,9 @@ early_connection = psycopg2.connect(DATABASE)
 large_engine = create_engine(SQLALCHEMY_URL, pool_size=200, max_overflow=8)
 small_engine = create_engine(SQLALCHEMY_URL, pool_size=4, max_overflow=0)
 default_engine = create_engine(SQLALCHEMY_URL)
+lending_engine = create_engine(SQLALCHEMY_URL)
+returned, borrowed, opener_has_ended = threading.Event(), threading.Event(), threading.Event()
+collections = []
 clients = {"httpx": httpx.Client(timeout=60), "httpx2": httpx2.Client(timeout=60)}
 scoped = scoped_session(sessionmaker(default_engine))
 local = threading.local()
@@ -151,6 +155,63 @@ def leave_locked(way):
         local.connection = connection
     elif way == "failure":
         raise LookupError
+
+
+@app.task
+def open_for_others():
+    """Open a pooled connection, and end while ``borrow`` has a transaction in it."""
+    from greenworker.green.garbage import after_settling
+
+    after_settling.collect_soon = lambda: collections.append("after a task")
+    lending_engine.connect().close()
+    returned.set()
+    assert borrowed.wait(60)
+
+
+@app.task
+def borrow():
+    """Return the garbage collections that the end of ``open_for_others`` has asked for."""
+    assert returned.wait(60)
+    with lending_engine.begin() as connection:
+        connection.execute(text("SELECT 1"))
+        borrowed.set()
+        assert opener_has_ended.wait(60)
+    return collections
+
+
+@app.task
+def end_borrowing():
+    opener_has_ended.set()
+
+
+@app.task
+def switch_often():
+    """Make a query, and return whether the switches are traced for the timings."""
+    from greenworker.green.switches import switches as traced
+
+    for _ in range(10_000):
+        time.sleep(0)
+    with default_engine.connect() as connection:
+        connection.execute(text("SELECT pg_sleep(0.01)"))
+    return any("SwitchTimer" in each.__qualname__ for each in traced._listeners)
+
+
+@app.task
+def wrappers():
+    """Return the worker's own files that a statement passes through."""
+    files = set()
+
+    def note(*args):
+        files.update(Path(each.filename).name for each in extract_stack() if "/integrations/" in each.filename)
+
+    engine = create_engine(SQLALCHEMY_URL)
+    with sessionmaker(engine)() as session:
+        connection = session.connection()
+        event.listen(connection, "before_cursor_execute", note)
+        session.execute(text("SELECT 1"))
+        driver = type(connection.connection.dbapi_connection).__module__
+    engine.dispose()
+    return {"files": sorted(files), "driver": driver}
 
 
 @app.task

@@ -78,6 +78,6 @@ def mail(self, host):
         return False
 
 
-for name, body in {"fetch": fetch, "notify": notify, "alert": notify, "mail": mail}.items():
+for name, body in {"fetch": fetch, "notify": notify, "alert": notify, "report": notify, "mail": mail}.items():
     for place in "green", "child":
         app.task(name=f"{place}.{name}", bind=True)(body)

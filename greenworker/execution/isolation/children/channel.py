@@ -104,7 +104,7 @@ class JobResult(NamedTuple):
 
     @classmethod
     def unflatten(
-        cls, outcome: Outcome | None, state: Any, usage: tuple[float, ...], retire: bool, breakdown: Any
+        cls, outcome: Outcome | None, state: Any, usage: tuple[Any, ...], retire: bool, breakdown: Any
     ) -> JobResult:
         if outcome is None:
             outcome = Succeeded(None)

@@ -76,7 +76,7 @@ def test_calls_per_minute_are_right_from_the_start_and_after_a_pause(seconds, ex
     for start in 0, 3_600:
         for number in range(2 * seconds):
             end_call(host, start + number / 2, 0.1, TOO_MANY_REQUESTS if number % 2 else "", 1)
-        row = host.describe(start + seconds)
+        row = host.describe(start + seconds, lambda task: 0)
         assert row["calls_per_minute"] == pytest.approx(expected, abs=1)
         assert row["refusals_per_minute"] == pytest.approx(expected / 2, abs=1)
 

@@ -41,6 +41,7 @@ class Worker:
         times = {"received_at": 5.0, "started_at": 5.5, "runtime": seconds}
         request: Any = SimpleNamespace(message=message, stopwatch=None, breakdown=None, stopping=None, **times)
         request.task = TASK
+        request.queries = 0
         self.measures.on_outcome(request, outcome)
         self.costs.on_outcome(request, outcome)
 
