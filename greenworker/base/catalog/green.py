@@ -128,6 +128,7 @@ ROWS = (
         reason="Python 3.15 detects import cycles for each native thread.",
         loss="Tasks fail with `ImportCycleError`",
         code="green/lazy_imports.py",
+        unchecked_names={"_frozen_importlib": "_module_locks"},
     ),
     Row(
         name="standard_classes",

@@ -10,6 +10,7 @@ from tests.support.worker import Worker
 pytestmark = pytest.mark.skipif(sys.version_info < (3, 15), reason="older versions have no lazy imports")
 
 SLOW = "import time\ntime.sleep(0.5)\nPRICE = 2\n"
+NAMED_POOL = pytest.param(["-P", "gevent"], id="named pool", marks=pytest.mark.full)
 FILES = {
     "shop.py": load_program("lazy_imports/shop"),
     "slow.py": SLOW,
@@ -20,13 +21,13 @@ FILES = {
 }
 
 
-@pytest.fixture(scope="module")
-def shop(open_module_scene):
+@pytest.fixture(scope="module", params=[pytest.param([], id="own pool"), NAMED_POOL])
+def shop(open_module_scene, request):
     scene = open_module_scene("redis", results="redis")
     (scene.folder / "slow_package").mkdir()
     environ = {"BROKER": scene.url, "BACKEND": scene.results_url}
     ini = {"worker": {"concurrency": 20}, "task green.*": {"isolation": "green"}}
-    with Worker(scene.folder, app="shop", ini=ini, files=FILES, environ=environ) as worker:
+    with Worker(scene.folder, app="shop", ini=ini, files=FILES, environ=environ, arguments=request.param) as worker:
         yield scene.celery, worker
 
 
