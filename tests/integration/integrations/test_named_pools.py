@@ -64,7 +64,7 @@ def outcomes(results: list[Any]) -> list[Any]:
 @pytest.fixture
 def project(tmp_path: Path, server: Postgres, redis_url: str) -> Iterator[Project]:
     server.execute("UPDATE counter SET number = 0")
-    with celery_client(redis_url, redis_url) as client:
+    with celery_client(redis_url, redis_url, broker_pool_limit=3) as client:  # a broadcast takes two
         yield Project(tmp_path, server, redis_url, client)
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from traceback import extract_stack
 
 import certifi
+import greenlet
 import httpx
 import httpx2
 import psycopg
@@ -186,14 +187,12 @@ def end_borrowing():
 
 @app.task
 def switch_often():
-    """Make a query, and return whether the switches are traced for the timings."""
-    from greenworker.green.switches import switches as traced
-
+    """Make a query, and return whether the switches are traced."""
     for _ in range(10_000):
         time.sleep(0)
     with default_engine.connect() as connection:
         connection.execute(text("SELECT pg_sleep(0.01)"))
-    return any("SwitchTimer" in each.__qualname__ for each in traced._listeners)
+    return greenlet.gettrace() is not None
 
 
 @app.task
