@@ -190,7 +190,7 @@ def switch_often():
     """Make a query, and return whether the switches are traced."""
     for _ in range(10_000):
         time.sleep(0)
-    with default_engine.connect() as connection:
+    with lending_engine.connect() as connection:  # an engine's first connection would make queries of its own
         connection.execute(text("SELECT pg_sleep(0.01)"))
     return greenlet.gettrace() is not None
 
