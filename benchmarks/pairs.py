@@ -100,16 +100,14 @@ PAIRS = {
         1_500,
     ),
     "default-webhook": Pair("A Django webhook without any flags, against prefork", *WITHOUT_FLAGS, "deliver", 150),
-    **{
-        f"workflows-{slots}": Pair(
-            f"A workflow of 100 SQLAlchemy queries in threads with `-P gevent -c {slots}`, against Celery",
-            f"greenworker (workflows, {slots})",
-            f"celery (workflows, {slots})",
-            "workflow",
-            count,
-        )
-        for slots, count in ((4, 150), (50, 300))
-    },
+    # With 50 slots these tasks end in waves, which a pair would cut through. The cell workflows-50 measures that.
+    "workflows-4": Pair(
+        "A workflow of 100 SQLAlchemy queries in threads with `-P gevent -c 4`, against Celery",
+        "greenworker (workflows, 4)",
+        "celery (workflows, 4)",
+        "workflow",
+        150,
+    ),
     "streams-requests": Pair(
         "A chunk with requests, against Celery's gevent pool", STREAMING, STREAMING_GEVENT, "stream_requests"
     ),
