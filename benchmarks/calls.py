@@ -51,9 +51,9 @@ class Workload:
 
 
 WORKLOADS = (
-    Workload("an empty task", "empty", recorded=220, backlog=1_000),
+    Workload("an empty task", "empty", recorded=218, backlog=1_000),
     # Webhooks end one by one, so the consumer wakes once or twice for each, depending on the load.
-    Workload("a Django webhook", "deliver", recorded=2_200, backlog=150, only_in_task=True),
+    Workload("a Django webhook", "deliver", recorded=2_160, backlog=150, only_in_task=True),
 )
 
 
