@@ -25,6 +25,7 @@ from benchmarks.cells import (
     STREAMING,
     STREAMING_GEVENT,
     STREAMING_THREADS,
+    WITHOUT_FLAGS,
 )
 from benchmarks.contenders import find
 from benchmarks.processors import on_at_most
@@ -97,6 +98,15 @@ PAIRS = {
         "celery (SQLAlchemy, 2)",
         "transactions",
         1_500,
+    ),
+    "default-webhook": Pair("A Django webhook without any flags, against prefork", *WITHOUT_FLAGS, "deliver", 150),
+    # With 50 slots these tasks end in waves, which a pair would cut through. The cell workflows-50 measures that.
+    "workflows-4": Pair(
+        "A workflow of 100 SQLAlchemy queries in threads with `-P gevent -c 4`, against Celery",
+        "greenworker (workflows, 4)",
+        "celery (workflows, 4)",
+        "workflow",
+        150,
     ),
     "streams-requests": Pair(
         "A chunk with requests, against Celery's gevent pool", STREAMING, STREAMING_GEVENT, "stream_requests"

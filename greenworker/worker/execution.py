@@ -42,6 +42,7 @@ from greenworker.execution.middleware.signals import Signals
 from greenworker.execution.middleware.start_context import StartContext
 from greenworker.execution.middleware.task_keys import KeyCounts, KeysInLog
 from greenworker.execution.middleware.time_limits import FixedTimeLimits
+from greenworker.execution.middleware.timing_budget import TimingBudget
 from greenworker.execution.middleware.unique import UniqueLocks
 from greenworker.execution.request import Request, Stage
 from greenworker.execution.scheduling.dispatch import Dispatcher
@@ -523,7 +524,12 @@ def _wants_startup_values(settings: Settings) -> bool:
 
 def _task_costs(worker: WorkController) -> TaskCosts:
     switch_timer = SwitchTimer(worker.backend) if worker.settings.worker.time_breakdown else None
-    return TaskCosts(switch_timer, worker.timer)
+    return TaskCosts(switch_timer, worker.timer, timing_budget(worker.settings))
+
+
+def timing_budget(settings: Settings) -> TimingBudget:
+    """Return the budget of one process. The history shows the parts of each run, so with it all are timed."""
+    return TimingBudget(is_unlimited=has_history(settings))
 
 
 def _prefetch_bytes(settings: Settings) -> int:

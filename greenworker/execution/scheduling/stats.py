@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from greenworker.base.clock import Clock
-from greenworker.base.observations import CallEnded, Observation, ReceiverFailed, ResultAwaited
+from greenworker.base.observations import CallEnded, Earlier, Observation, ReceiverFailed, ResultAwaited
 from greenworker.broker.limits.calls.waits import HostWaits
 from greenworker.execution.calls.callers import Caller
 from greenworker.execution.calls.counts import CallCounts, Observed
@@ -17,7 +17,7 @@ from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Requeued, Retried, Revoked, TimedOut
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.database_turns import DatabaseLimit
-from greenworker.execution.scheduling.sampling import Sampler
+from greenworker.execution.scheduling.sampling import WATCHED_RUNS, CallSampler
 from greenworker.execution.scheduling.symptoms import Symptom, symptom_of
 from greenworker.execution.scheduling.tally import RunTally
 from greenworker.execution.scheduling.waits import RATE, Wait
@@ -54,7 +54,7 @@ class TaskStats:
         self.received = 0  # requests, in total
         self.ended = 0  # runs, in total
         self.tally = RunTally()
-        self.sampler = Sampler()
+        self.sampler = CallSampler()
         self.running = 0
         self.waiting = 0
         self.asking = 0  # requests that are suspended briefly, with a claim to a slot
@@ -86,10 +86,10 @@ class TaskStats:
             self._wait = wait
             self._wait_at = now
 
-    def sample_wait(self, now: float) -> None:
-        """Update the share of the time in which its rate limit is the reason. Call this at regular intervals."""
+    def sample_wait(self, now: float, checks: int) -> None:
+        """Update the share of the time in which its rate limit is the reason. ``checks`` intervals have passed."""
         is_rate = self._rate_wait_at >= max(self._wait_at, now - WAIT_LIFETIME)
-        self._rate_share += RATE_WEIGHT * (is_rate - self._rate_share)
+        self._rate_share += checks * RATE_WEIGHT * (is_rate - self._rate_share)
 
     def held_by(self, now: float) -> Wait | None:
         """Return what mostly keeps its tasks from starting, or None if they start as fast as the loop allows."""
@@ -129,6 +129,12 @@ class TaskRun(JobRun):
     database_time: float
     database_uses: int
 
+    @property
+    def may_report_late(self) -> bool:
+        """Whether its child may hold back the reports of successful calls."""
+        is_watched = self.stats.started_at < self.stats.sampler.watches_calls_until
+        return self.stats.ended >= WATCHED_RUNS and not is_watched
+
     def on_pool_wait(self, change: int) -> None:
         """Note that its task begins (1) or ends (-1) a wait for a library's connection pool, in any thread."""
         if self.request is not None:
@@ -156,7 +162,7 @@ class Statistics(Middleware):
         self.connection_users: set[str] = set()  # the names that have used the database or waited for a pool
         self.hub_thread = threading.get_native_id() if is_green else None
         self.host_waits = HostWaits()  # a worker with [host PATTERN] replaces it with its own
-        self.samples = False  # whether it is enough to measure some of a busy name's runs; set by the worker
+        self.samples = False  # whether it is enough to observe some of a busy name's runs; set by the worker
         self._now = clock.monotonic
         self._observations: deque[tuple[TaskRun, Observation, float]] = deque(maxlen=MAX_OBSERVATIONS)
 
@@ -170,7 +176,7 @@ class Statistics(Middleware):
         waits = self.host_waits.report()
         with self.lock:
             self.apply_observations()
-            rows = self.calls.services(self._now(), also=waits)
+            rows = self.calls.services(self._now(), also=waits, count_runs=lambda task: self.by_name[task].running)
         for host, row in rows.items():
             row.update(waits.get(host, NO_WAITS))
         return rows
@@ -191,9 +197,7 @@ class Statistics(Middleware):
         run.database_time = 0
         run.database_uses = 0
         if self.samples:
-            weight = run.subject.weight = stats.sampler.weigh(now)
-            if now >= stats.sampler.watches_calls_until:
-                run.subject.call_weight = weight
+            run.subject.call_weight = stats.sampler.weigh(now)
 
     def on_observed(self, run: TaskRun, seen: Observation) -> None:
         self._observations.append((run, seen, self._now()))
@@ -218,7 +222,10 @@ class Statistics(Middleware):
                 run.stats.sampler.on_failed_call(at)
             if run.observed is None:
                 run.observed = Observed()
-            self.calls.on_observed(run.stats.caller, run.observed, seen, at)
+            if isinstance(seen, Earlier):
+                self.calls.on_earlier(run.stats.caller, run.observed, seen, at)
+            else:
+                self.calls.on_observed(run.stats.caller, run.observed, seen, at)
 
     # --- after a run ------------------------------------------------------------------------------------------------
 

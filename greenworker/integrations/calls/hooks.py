@@ -31,9 +31,23 @@ def install_hooks(module: str, *hooks: MethodHook) -> None:
     for owner, hook in zip(owners, hooks, strict=True):
         original = getattr(owner, hook.method)
         if getattr(original, "greenworker_hook", None) != hook:  # httpx2.alias_httpx() gives one module both names
-            wrapper: Any = _wrap(original, hook.call)
-            wrapper.greenworker_hook = hook
-            setattr(owner, hook.method, wrapper)
+            _set_hook(owner, hook, original)
+
+
+def remove_wrapper(owner: type, name: str, wrapper: Any) -> None:
+    """Take ``wrapper`` off a method, also from under a hook. Leave it if the project has wrapped the method again."""
+    original = wrapper.__wrapped__
+    method = getattr(owner, name)
+    if method is wrapper:
+        setattr(owner, name, original)
+    elif hasattr(method, "greenworker_hook") and getattr(method, "__wrapped__", None) is wrapper:
+        _set_hook(owner, method.greenworker_hook, original)
+
+
+def _set_hook(owner: type, hook: MethodHook, original: Method) -> None:
+    wrapper: Any = _wrap(original, hook.call)
+    wrapper.greenworker_hook = hook
+    setattr(owner, hook.method, wrapper)
 
 
 def _has_parameters(method: Any, expected: tuple[str, ...]) -> bool:

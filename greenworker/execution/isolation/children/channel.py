@@ -21,7 +21,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from greenworker.base.stopwatch import Breakdown
-from greenworker.execution.outcome import Outcome
+from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.protocol.display import RemoteValue, bounded_repr, safe_str
 from greenworker.protocol.message import Envelope, TaskMessage
 
@@ -43,6 +43,7 @@ class Job(NamedTuple):
     acks_late: bool
     has_limits: bool
     state: Any
+    may_report_late: bool = False  # its successful calls: see ``execution/scheduling/sampling``
 
     def flatten(self) -> tuple[Any, ...]:
         """Return it as plain tuples. Pickle looks up each class on both sides, which takes longer than all the rest."""
@@ -78,11 +79,12 @@ class ReportKind(enum.IntEnum):
 
 
 class Usage(NamedTuple):
-    """What a run took, in seconds: in total, of computing, and of waiting for a core."""
+    """What a run took, in seconds: in total, of computing, and of waiting for a core. And its queries."""
 
     total: float
     cpu: float
     core_wait: float
+    queries: int = 0
 
 
 class JobResult(NamedTuple):
@@ -97,12 +99,15 @@ class JobResult(NamedTuple):
     def flatten(self) -> tuple[Any, ...]:
         """See ``Job.flatten``."""
         breakdown = self.breakdown and tuple(self.breakdown)
-        return self.outcome, self.state, tuple(self.usage), self.retire, breakdown
+        has_returned_none = type(self.outcome) is Succeeded and self.outcome.value is None
+        return None if has_returned_none else self.outcome, self.state, tuple(self.usage), self.retire, breakdown
 
     @classmethod
     def unflatten(
-        cls, outcome: Outcome, state: Any, usage: tuple[float, ...], retire: bool, breakdown: Any
+        cls, outcome: Outcome | None, state: Any, usage: tuple[Any, ...], retire: bool, breakdown: Any
     ) -> JobResult:
+        if outcome is None:
+            outcome = Succeeded(None)
         return cls(outcome, state, Usage(*usage), retire, breakdown and Breakdown(*breakdown))
 
 
