@@ -46,7 +46,7 @@ class Switches:
 
         def trace(event: str, greenlets: tuple[Any, Any]) -> None:
             if trace is self._trace:  # Only our latest function calls the listeners, or they would be called twice.
-                left, entered = greenlets  # a call with * would enter the interpreter anew
+                left, entered = greenlets  # a call with * would enter the interpreter again
                 for listener in self._listeners:
                     listener(left, entered)
             if previous is not None:
