@@ -76,10 +76,11 @@ def test_the_calls_that_a_child_holds_back_are_counted_and_a_long_one_is_shown(s
         count = 3 * WATCHED_RUNS
         assert all(shared.run("child.report", host, count=count))
         assert shared.inspect("services")[host]["calls_per_minute"] == pytest.approx(count, abs=2)
-    slow = Service(seconds=15)
+    slow = Service(seconds=8)
     with slow.running(free_port()) as host:
-        shared.scene.celery.send_task("child.report", [host])
+        result = shared.scene.celery.send_task("child.report", [host])
         wait_until(lambda: shared.inspect("services").get(host, {}).get("running") == 1)
+        assert shared.scene.outcome(result.id)
 
 
 @libraries

@@ -164,8 +164,9 @@ def test_a_task_that_has_waited_for_a_hosts_limit_is_promised_no_gain(shop):
 
 
 def test_a_time_limit_that_ends_the_wait_for_a_hosts_limit_gets_the_cure_and_no_more_slots(shop):
+    """Only a section with a wildcard lets the backlog into the slots."""
     with Service(seconds=0.3).running() as host:
-        start(shop, "--thread-safe", "-c", "30", "--soft-time-limit", "2", **{f"host {host}": {"max_running": 1}})
+        start(shop, "--thread-safe", "-c", "30", "--soft-time-limit", "2", **{"host 127.*": {"max_running": 1}})
         run_all(shop, *[("deliver", host)] * 30)
     report = doctor(shop, "--write", "next.ini")
     assert "set max_running in [limit TASK] too" in warnings(report)
@@ -184,7 +185,7 @@ def test_a_gevent_project_hears_of_an_error_that_shows_sharing(shop):
     run_all(shop, *[("reads",)] * 4)
     report = doctor(shop, "--write", "next.ini")
     assert re.search(r"ConcurrentObjectUseError.*\n\[task shop.reads\]\nisolation = process", warnings(report))
-    assert written(shop)["task shop.reads"] == {"isolation": "process", "time_limit": "1m"}
+    assert written(shop)["task shop.reads"] == {"isolation": "process"}  # it inherits the time limit
 
 
 def test_runs_that_give_up_at_a_lock_get_advice_but_no_limit(shop):

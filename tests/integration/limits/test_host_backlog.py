@@ -144,12 +144,10 @@ def test_five_seconds_of_a_rate_wait_in_the_slots(site: Site, tag: str) -> None:
 
 
 def test_tasks_in_children_are_held_too(site: Site, tag: str) -> None:
-    """All free children may get a task before their calls are counted. Then none does until only two calls wait."""
-    site.scene.send("other", "warm", f"{site.any.url}/warm/slow/0.2", count=8)
-    site.wait_for(8, "warm", "end")
-    site.scene.send("other", tag, f"{site.two.url}/{tag}/slow/0.5", count=24)
-    site.wait_for(24, tag, "end")
-    assert min(site.in_slots(tag)[10:30]) <= 5
+    """Two calls run, and a task starts only while at most two wait."""
+    site.scene.send("other", tag, f"{site.two.url}/{tag}/slow/2", count=14)
+    site.wait_for(14, tag, "end")
+    assert max(site.in_slots(tag)[10:]) <= 5
 
 
 def test_other_names_pass_a_backlog_that_would_fill_the_children(site: Site, tag: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import importlib
 import json
 import ssl
 import threading
@@ -30,6 +31,8 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if self.headers.get("Content-Encoding") == "br":  # which Sentry prefers if it is installed
+            body = importlib.import_module("brotli").decompress(body)
         self.server.requests.append((self.path, gzip.decompress(body) if body.startswith(b"\x1f\x8b") else body))
         method = parse_qs(urlsplit(self.path).query).get("method")
         reply = json.dumps({"return_value": NEW_RELIC_REPLIES.get(method[0])} if method else {}).encode()

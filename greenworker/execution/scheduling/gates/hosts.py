@@ -4,8 +4,8 @@ Rules:
 
 * No task of a name starts while more of its calls wait for a host than that host's ``max_running``, or than
   WAITING_TIME of its rate. That many keep the host busy until the next tasks have made their calls. The processes that
-  share a limit divide that number. A host that answers fast needs more, so a name may always run as many tasks as
-  have lately ended.
+  share a limit divide that number. A host that answers fast needs more, so once its line has run dry, a name may
+  run as many tasks as have lately ended.
 * A task that is about to call counts too (``expected_calls``). That goes for a name that has ever called such a host,
   and for a new name in the first NEW_TIME of a burst, because a restarted worker may begin with a backlog.
 * A name whose next call is waiting or on its way leaves the last slot or child to other names, since a few children are
@@ -34,6 +34,7 @@ from greenworker.execution.scheduling.waits import HOST, LOOP
 # In seconds
 WAITING_TIME = 5.0
 NEW_TIME = 3.0  # in which a new task name is taken to call any of the hosts
+DRY_MEMORY = 10.0  # after a line has run dry although tasks waited to start
 HEAD_START = 1.0  # with which tasks start before a closed host opens
 STALL_TIME = 10.0  # in which no call of a task name has ended its wait
 
@@ -49,6 +50,7 @@ class _TaskName:
         self.is_held = False
         self.new_until = -math.inf
         self.waited_at = -math.inf  # when one of its calls was last seen waiting
+        self.dry_at = -math.inf
         self.still_since: float | None = None  # None after a call has ended its wait
 
     def count_stalls(self, now: float) -> int:
@@ -95,16 +97,14 @@ class HostGate(Gate):
         waiting = sum(each.calls for each in hosts)
         arrivals = self._calls.count_arrivals(stats.name)
         name.expected.update(now, arrivals=arrivals, ended=stats.ended, not_waiting=stats.running - waiting)
-        # After a long wait, the tasks that have ended may have done so by their time limits.
-        has_slowed_down = now < self._calls.long_wait_at(stats.name) + RECENT_TIME
-        are_runs_quick = stats.running < name.expected.count_ended(now) and not has_slowed_down
+        is_host_fast = self._is_host_fast(name, stats, waiting, now)
         stalls = 0
         if waiting:
             name.waited_at = now
             stalls = name.count_stalls(now)
         room = min(self._count_room(each, stalls) for each in hosts)
         is_closed = now < self._calls.closed_until(stats.name) - HEAD_START
-        is_line_long = room < 0 and not are_runs_quick
+        is_line_long = room < 0 and not is_host_fast
         if is_closed or is_line_long:
             return HOST
         is_host_busy = now < name.waited_at + RECENT_TIME
@@ -112,11 +112,21 @@ class HostGate(Gate):
         if is_host_busy and takes_last_place and (waiting or name.expected.count) and not stalls:
             return HOST
         has_room = name.expected.count <= room or name.expected.count < name.expected.count_aged(now)
-        if has_room or are_runs_quick:
+        if has_room or is_host_fast:
             return None
         if is_host_busy:
             return HOST
         return LOOP  # its starts are only speeding up, which is no reason to look for other tasks
+
+    def _is_host_fast(self, name: _TaskName, stats: TaskStats, waiting: int, now: float) -> bool:
+        """Return whether it takes more tasks to keep the host busy, and they would not wait for long."""
+        ended = name.expected.count_ended(now)
+        if ended and not waiting:
+            name.dry_at = now
+        has_run_dry = now < name.dry_at + DRY_MEMORY
+        # After a long wait, the tasks that have ended may have done so by their time limits.
+        has_slowed_down = now < self._calls.long_wait_at(stats.name) + RECENT_TIME
+        return has_run_dry and stats.running < ended and not has_slowed_down
 
     def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
         if not self._hosts_of(stats, batch.now):
