@@ -13,7 +13,7 @@ from tests.support.scene import OpenScene, Scene
 from tests.support.worker import REPOSITORY
 
 MESSAGES = 12
-MAX_FILES = 23  # three of them only time the run
+MAX_FILES = 24  # four of them only measure the run
 ARRANGING = {
     "broker/amqp/queue_scheduler",
     "broker/amqp/consumption",
