@@ -55,6 +55,11 @@ class ExpectedCalls:
         """The number that count as waiting calls."""
         return len(self._young)
 
+    @property
+    def count_old(self) -> int:
+        """The number that have run for ARRIVAL_TIME."""
+        return self._old
+
     def count_ended(self, now: float) -> int:
         """Return how many tasks have ended lately."""
         return self._recently_ended.at(now)

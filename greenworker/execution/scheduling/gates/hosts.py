@@ -126,7 +126,8 @@ class HostGate(Gate):
         has_run_dry = now < name.dry_at + DRY_MEMORY
         # After a long wait, the tasks that have ended may have done so by their time limits.
         has_slowed_down = now < self._calls.long_wait_at(stats.name) + RECENT_TIME
-        return has_run_dry and stats.running < ended and not has_slowed_down
+        near_host = stats.running - name.expected.count_old  # the others are busy with something else
+        return has_run_dry and near_host < ended and not has_slowed_down
 
     def on_start(self, request: Request, stats: TaskStats, batch: Batch) -> None:
         if not self._hosts_of(stats, batch.now):

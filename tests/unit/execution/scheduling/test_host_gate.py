@@ -93,6 +93,10 @@ def test_the_first_backlog_keeps_the_host_busy_and_no_call_waits_long(max_runnin
     assert max(simulation.waits) < max(2.2 * call, 4.0)
 
 
+def test_two_seconds_of_work_before_a_quick_call_do_not_leave_the_host_idle():
+    assert Simulation(4).run(6_000, 2, 0.1).use(0.1) > 0.85
+
+
 def test_no_more_calls_wait_than_it_takes_to_keep_the_host_busy():
     assert max(Simulation(1).run(100, 0, 0.3).waits) < 0.7
 
