@@ -16,7 +16,6 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from http import HTTPStatus
-from pathlib import Path
 from typing import Any
 
 from greenworker.base import patterns
@@ -28,6 +27,7 @@ from greenworker.settings.model import HttpSettings
 from greenworker.supervisor.child import Child
 from greenworker.supervisor.supervisor import Supervisor
 from greenworker.supervisor.web.access import Access
+from greenworker.supervisor.web.dashboard import build_page
 from greenworker.supervisor.web.fleet import reason_for, visible
 from greenworker.supervisor.web.metrics import render_metrics
 from greenworker.supervisor.web.overview import Overview, Totals, blocked_for, name_of
@@ -37,7 +37,6 @@ from greenworker.supervisor.web.server import BadRequestError, Certificate, Http
 
 logger = logging.getLogger(__name__)
 
-DASHBOARD = Path(__file__).with_name("dashboard.html")
 ANSWER_TIMEOUT = 1.0  # seconds for a request that a worker answers from memory
 BROKER_TIMEOUT = 10.0  # seconds for a request that involves the broker or other nodes
 PROGRESS_TIMEOUT = 2.0  # seconds for the result backend, after which tasks are listed without their progress
@@ -94,7 +93,7 @@ class HttpRoutes:
         self._access = access
         self._request_reload = request_reload
         self.poller = Poller(overview, self._ask_one)
-        html = DASHBOARD.read_bytes()
+        html = build_page()
         headers = {**SECURITY_HEADERS, "Content-Security-Policy": content_security_policy(html)}
         self._dashboard = HttpResponse(html, "text/html; charset=utf-8", headers=headers)
         self._reads: Mapping[str, RouteHandler] = {
