@@ -192,13 +192,18 @@ def test_parent_with_an_open_call_gets_its_held_subtask(site: Site, tag: str) ->
 
 
 def test_two_workers_divide_the_calls_that_may_wait(site: Site, tag: str) -> None:
+    """Usually 30 calls run and 16 wait in each worker, which makes 62.
+
+    The turns can also swing from one worker to the other. The first has then run dry, and may keep the 30 tasks that it
+    has lately ended, beside the other's 30 and 16. That makes 76.
+    """
     with site.start_worker("second"):
         site.scene.send("prepared", tag, f"{site.thirty.url}/{tag}/slow/2", count=300)
         site.wait_for(300, tag, "end")
     use = site.use_of_thirty(tag)
     later = max(site.in_slots(tag)[250:])
     print(f"{later} in slots, {site.most_in_slots(tag)} at most, {use:.3f} of the limit")
-    assert later <= 75, "with 30 waiting calls in each worker, there would be 92"
+    assert later < 85, "with 30 waiting calls in each worker, there would be 92"
     speed.at_least(use, 0.9, "share of the host's limit that is used")
 
 

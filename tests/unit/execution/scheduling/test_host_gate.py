@@ -19,18 +19,20 @@ from greenworker.settings.named import HostSettings
 class Simulation:
     """``waits`` has how long each call has waited, and ``started`` when each task did."""
 
-    def __init__(self, max_running, slots=1_000, section="api.test"):
+    def __init__(self, max_running, slots=1_000, section="api.test", sharers=1):
         rules = HostRules({section: HostSettings(max_running=max_running)})
         self.limit = rules.find("api.test:443")
         self.calls = CallBacklog(rules.named_limits())
         self.stats = TaskStats("shop.sync")
         self.slots = slots
-        self.gate = HostGate(self.calls, lambda scope: 1, lambda name: slots, SimpleNamespace(by_name={}), lambda: None)
+        statistics = SimpleNamespace(by_name={})
+        self.gate = HostGate(self.calls, lambda scope: sharers, lambda name: slots, statistics, lambda: None)
         self.now = 100.0
         self.dice = random.Random(1)
         self.events = []
         self.numbers = itertools.count()
         self.line = deque()
+        self.longest_line = 0
         self.in_calls = 0
 
     def run(self, count, load, call, share_calling=1.0):
@@ -61,6 +63,7 @@ class Simulation:
             self.waits.append(self.now - asked_at)
             self.turns.append(self.now)
             self.after(call, self.end_call, call)
+        self.longest_line = max(self.longest_line, len(self.line))
         self.calls.notify()
 
     def after(self, seconds, step, call):
@@ -99,6 +102,11 @@ def test_two_seconds_of_work_before_a_quick_call_do_not_leave_the_host_idle():
 
 def test_no_more_calls_wait_than_it_takes_to_keep_the_host_busy():
     assert max(Simulation(1).run(100, 0, 0.3).waits) < 0.7
+
+
+@pytest.mark.parametrize(("sharers", "share"), [(1, 30), (2, 15), (3, 10)])
+def test_processes_that_share_a_limit_divide_the_calls_that_may_wait(sharers, share):
+    assert share <= Simulation(30, sharers=sharers).run(300, 0, 20).longest_line <= share + 2
 
 
 def test_a_backlog_after_a_quiet_time_starts_as_slowly():
