@@ -6,7 +6,6 @@ sent them: its routes, signals, custom ``apply_async`` methods and any other wra
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -69,16 +68,21 @@ class CeleryClient(App):
     def prepare_all(self, name: str, args: Any, kwargs: Any, options: Any) -> list[Outgoing]:
         """See Client.prepare_all. Used for periodic tasks from INI files and for tasks sent after an election."""
         task = self.celery.tasks.get(name)
-        send: Any = functools.partial(self.celery.send_task, name) if task is None else task.apply_async
         if _uses_default_send(self.celery, task):
             return super().prepare_all(name, args, kwargs, options)
         options = route(self.celery, name, args, kwargs, options, self.settings.routes)
-        ignored = options.get("ignore_result", getattr(task, "ignore_result", False))
-        return self.capture_messages(
-            # Otherwise Celery's client would subscribe to a result that nothing waits for.
-            lambda producer: send(args, kwargs, **{**options, "ignore_result": True, "producer": producer}),
-            {"ignore_result": ignored},
-        )
+        is_result_ignored = options.get("ignore_result", getattr(task, "ignore_result", False))
+
+        def send(producer: CapturingProducer) -> None:
+            # Unless it ignores the result, Celery's client subscribes to it, although nothing here will wait for it.
+            send_options = {**options, "ignore_result": True, "producer": producer}
+            if task is None:
+                self.celery.send_task(name, args, kwargs, **send_options)
+            else:
+                task.apply_async(args, kwargs, **send_options)
+
+        # The client has put that True into the messages as well. Their worker needs the true value.
+        return self.capture_messages(send, headers={"ignore_result": is_result_ignored})
 
     def capture_messages(
         self, send: Callable[[CapturingProducer], object], headers: Mapping[str, Any]

@@ -104,7 +104,14 @@ class PostgresResults(PolledResults):
                 raise
             if len(batch) == 1:
                 return {batch[0]: RefusedRecordError(str(exc))}
-        return {failed: error for record in batch for failed, error in self.write([record]).items()}
+        return self._write_singly(batch)
+
+    def _write_singly(self, batch: Sequence[Record]) -> dict[Record, Exception]:
+        """The server has refused the data of some record, without saying which. The others must still be stored."""
+        errors: dict[Record, Exception] = {}
+        for record in batch:
+            errors.update(self.write([record]))
+        return errors
 
     def _write(self, database: Database | Transaction, records: Sequence[Record]) -> None:
         latest: dict[str, Record] = {}  # a statement cannot write a row twice

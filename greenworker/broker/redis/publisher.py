@@ -26,6 +26,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
+from typing import NamedTuple
 
 from redis.exceptions import ResponseError
 
@@ -347,12 +348,12 @@ def _send(producer: _Producer, batch: _Batch, timeout: float) -> list[bool]:
     lists: list[str] = []
     arguments: list[Argument] = []
     broadcasts: list[Command] = []
-    for (targets, channel, options), entries in groupby(batch.entries, partial(_placement, router)):
+    for placement, entries in groupby(batch.entries, partial(_placement, router)):
         texts = [entry.text for entry in entries]
-        if channel:
-            broadcasts += [("PUBLISH", channel, text) for text in texts]
-        lists += targets
-        arguments += [*options, len(targets), len(texts), *texts]
+        if placement.channel:
+            broadcasts += [("PUBLISH", placement.channel, text) for text in texts]
+        lists += placement.lists
+        arguments += placement.script_arguments(texts)
     keys = [batch.receipt, PARKED, UNACKED, UNACKED_INDEX, *lists]
     expires = math.ceil(max(0.0, batch.deadline - time.monotonic())) + RECEIPT_TTL
     clean_up: list[Command] = [] if producer.confirmed_receipt is None else [("DEL", producer.confirmed_receipt)]
@@ -372,13 +373,29 @@ def _send(producer: _Producer, batch: _Batch, timeout: float) -> list[bool]:
     return [digit == ord("1") for digit in replies[0]]
 
 
-def _placement(router: Router, entry: _BatchEntry) -> tuple[list[str], str, tuple[Argument, ...]]:
-    """Return the lists of a message, its channel, and its first four arguments of PUBLISH."""
+class _Placement(NamedTuple):
+    """Where a message goes, and when. The script takes consecutive messages with the same placement as one series."""
+
+    lists: list[str]
+    channel: str  # for a broadcast
+    held_key: str  # of the delivery that it replaces, like the next
+    tag: str
+    delay: int  # milliseconds for which it is parked, or FIRST
+    list_ttl: int  # milliseconds
+
+    def script_arguments(self, texts: Sequence[bytes]) -> list[Argument]:
+        """Return a series' arguments, in the order in which PUBLISH reads them."""
+        return [self.held_key, self.tag, self.delay, self.list_ttl, len(self.lists), len(texts), *texts]
+
+
+def _placement(router: Router, entry: _BatchEntry) -> _Placement:
     message = entry.outgoing
-    targets, channel = router.route(message)
-    held, tag = _replaced(entry)
-    delay = FIRST if message.is_first else max(0, int(message.delay * 1000))
-    return targets, channel, (held, tag, delay, list_ttl(message))
+    lists, channel = router.route(message)
+    held_key, tag = _replaced(entry)
+    delay = max(0, int(message.delay * 1000))
+    if message.is_first:
+        delay = FIRST
+    return _Placement(lists, channel, held_key, tag, delay, list_ttl(message))
 
 
 def _replaced(entry: _BatchEntry) -> tuple[str, str]:

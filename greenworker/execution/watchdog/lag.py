@@ -45,7 +45,9 @@ class Lag:
         self._busy = busy
         self._on_idle = on_idle
         self._worked_at = 0.0  # monotonic; the last time that work was seen
-        self._weight = 1  # how many beats the next one counts as: more than one after an idle interval
+        # ``delays`` finds the last seconds by counting entries, so there must be one for each BEAT_INTERVAL. The beat
+        # that ends an idle interval therefore adds as many as there would have been beats.
+        self._entries_of_next_beat = 1
         self._delays: deque[float] = deque(maxlen=round(WINDOW / BEAT_INTERVAL))
         self._beating = False
         self._entry: TimerEntry | None = None
@@ -69,7 +71,7 @@ class Lag:
         due = self._worked_at + BEAT_INTERVAL
         if self._beating and self._entry is not None and due < self.due:
             self._entry.cancel()
-            self._weight = 1
+            self._entries_of_next_beat = 1
             self._schedule(due)
 
     def delays(self, seconds: float = WINDOW) -> list[float]:
@@ -84,13 +86,13 @@ class Lag:
         # many punctual ones.
         due = max(self.due, now - WINDOW)
         while due <= now:
-            self._delays.extend([now - due] * self._weight)
-            self._weight = 1
+            self._delays.extend([now - due] * self._entries_of_next_beat)
+            self._entries_of_next_beat = 1
             due += BEAT_INTERVAL
         if self._busy():
             self._worked_at = now
         elif now - self._worked_at >= IDLE_AFTER:
-            self._weight = round(IDLE_INTERVAL / BEAT_INTERVAL)
+            self._entries_of_next_beat = round(IDLE_INTERVAL / BEAT_INTERVAL)
             due += IDLE_INTERVAL - BEAT_INTERVAL
             self._on_idle()
         self._schedule(due)
