@@ -43,6 +43,12 @@ LOSSES = {
         {"celery (-c 8)": "at `-c 8`"},
     ),
     "child-noop": Loss("An empty task in a child process", CPU, {CHILDREN_4: "at `-c 4`"}, {PREFORK_4: "at `-c 4`"}),
+    "workflows-4": Loss(
+        "A workflow of 100 SQLAlchemy queries in threads. greenworker guards each connection that a task takes",
+        CPU,
+        {"greenworker (workflows, 4)": "with `-P gevent -c 4`"},
+        {"celery (workflows, 4)": "with the same"},
+    ),
     "django-raw-wait": Loss(
         "Raw SQL and then a wait of 1 s. Green threads gain nothing, because each task "
         "[keeps its connection](../how-to/connections.md#tasks-that-keep-their-connections)",

@@ -8,7 +8,7 @@ from html import escape
 
 from packaging.version import Version
 
-from benchmarks import fan_out, postgresql, record, scale_out, slow_calls
+from benchmarks import coroutines, fan_out, postgresql, record, scale_out, slow_calls
 from benchmarks.cells import (
     ALL_CORES,
     CELLS,
@@ -55,7 +55,7 @@ Compare only the figures of one benchmark, because the [machine and its speed](#
 
 A Celery project gains only once its tasks [run green](isolation.md#the-rule), and more of them at once than in
 Celery. So each section names the flags with which greenworker ran.
-{default}{fan_out}{overhead}{django}{slow_calls}{scale_out}{postgresql}{losses}{others}
+{default}{fan_out}{overhead}{coroutines}{django}{slow_calls}{scale_out}{postgresql}{losses}{others}
 ## Method
 
 `scripts/bench NAME` repeats a row, with all contenders and the spread, and `--report` puts it on this page.
@@ -121,6 +121,16 @@ mingle or heartbeats, Dramatiq runs on gevent without middleware, and Taskiq on 
 
 `scripts/bench empty` drains a backlog of tasks that do nothing. `scripts/bench memory` lets 1,000 or 10,000 tasks sleep
 at once, and divides the growth of the resident memory by their number. An open HTTPS call takes far more.
+
+{table}
+"""
+COROUTINES = """
+## Tasks with `async def`
+
+ArdiQ is a queue for asyncio with a core in Rust. Each worker has one core, and stores no results.
+
+An `async def` task costs greenworker more than a plain one, and far more memory than it costs ArdiQ. Each has a green
+thread beside its asyncio task, which is why a blocking call in a coroutine holds up only its own task.
 
 {table}
 """
@@ -213,6 +223,7 @@ def _page(cells: Mapping[str, Measured]) -> str:
     django = take(name for name, cell in others.items() if ALL_CORES in cell.contenders)
     slow = take(name for name in others if name.startswith("slow-calls"))
     overhead = take(["empty", "memory"])
+    with_async = take(["async-redis"])
     scaled = take(["scale-out"])
     on_postgresql = take(["postgresql"])
     postgresql_units = (TASKS, postgresql.WORKER_CPU, postgresql.SERVER_CPU)
@@ -220,6 +231,7 @@ def _page(cells: Mapping[str, Measured]) -> str:
         default=_section(DEFAULT, _worker_rows(default, (TASKS, CPU, PSS)), default),
         fan_out=_fan_out_section(take(FAN_OUT_SLOTS)),
         overhead=_section(OVERHEAD, _overhead_rows(overhead), overhead),
+        coroutines=_section(COROUTINES, _worker_rows(with_async, coroutines.UNITS), with_async),
         django=_section(
             DJANGO_PROJECT,
             _django_rows(django),
