@@ -75,7 +75,9 @@ class Stopwatch:
     def mark(self) -> float:
         """Return the time on a clock that only runs while no part is counting, as ``since`` for the next methods."""
         self.readings += 1
-        cpu = self.cpu + self._cpu_clock() if self.is_computing else self.cpu
+        cpu = self.cpu
+        if self.is_computing:
+            cpu += self._cpu_clock()
         return monotonic() - cpu - self.core - self.loop - self._blocked
 
     def add_query(self, since: float) -> None:
@@ -106,7 +108,9 @@ class Stopwatch:
             self.is_computing = False
             cpu = self._cpu_clock()
             self.cpu += cpu
-            lost = monotonic() - self.resumed_at - (cpu - self.resumed_cpu)
+            elapsed = monotonic() - self.resumed_at
+            computed = cpu - self.resumed_cpu
+            lost = elapsed - computed  # the thread was running, as far as we know, but got no CPU time
             if lost > MIN_CORE_WAIT:
                 self.core += self._take_core_wait(lost)
         hosts = self._hosts and self._hosts.copy()

@@ -15,20 +15,17 @@ Rules:
 from __future__ import annotations
 
 import enum
-import errno
 import logging
-import sys
 import time
-import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from kombu.utils import json
 
 from greenworker.base.introspection import signature_of
-from greenworker.bootsteps.order import Placement, describe_step, order_steps, placed
+from greenworker.bootsteps.order import Placement, order_steps, placed
+from greenworker.bootsteps.step_error import StepError
 from greenworker.bootsteps.steps import Step
-from greenworker.errors import EXIT_CONFIG, EXIT_SOFTWARE, BrokerError, GreenworkerError
 
 logger = logging.getLogger(__name__)
 
@@ -79,46 +76,6 @@ class IllegalMoveError(RuntimeError):
     """The operation is not allowed in the blueprint's current state."""
 
 
-# Exceptions that indicate a bug in the step, which a restart will not fix. Any other may be caused by the environment,
-# and is worth retrying.
-PROGRAMMING_ERRORS = (TypeError, AttributeError, NameError, ImportError, SyntaxError, NotImplementedError)
-
-
-# Libraries share no base class for an unreachable server, but they use similar class names.
-CONNECTION_ERRORS = frozenset({"ConnectionError", "ConnectError", "TimeoutError", "OperationalError", "InterfaceError"})
-FILE_ERRORS = (FileNotFoundError, FileExistsError, PermissionError, IsADirectoryError, NotADirectoryError)
-PORT_ADVICE = (
-    ". Each worker process runs the boot steps, and only one can listen on a port. Run one process on a free port, or "
-    "replace a probe's server with greenworker's own: set [http] listen, and probe /livez and /readyz"
-)
-
-
-class StepError(GreenworkerError):
-    """A user-defined step raised ``cause``. ``exit_code`` indicates whether restarting the worker may help."""
-
-    def __init__(self, step: type, action: str, cause: Exception) -> None:
-        self.cause = cause
-        self.exit_code = getattr(
-            cause, "exit_code", EXIT_CONFIG if isinstance(cause, PROGRAMMING_ERRORS) else EXIT_SOFTWARE
-        )
-        frames = traceback.extract_tb(cause.__traceback__)
-        lines = [
-            frame.lineno for frame in frames if frame.filename == getattr(sys.modules[step.__module__], "__file__", "")
-        ]
-        where = f" at line {lines[-1]}" if lines else ""
-        advice = ". Fix or remove the step" if self.exit_code == EXIT_CONFIG else ""
-        if isinstance(cause, OSError) and cause.errno == errno.EADDRINUSE:
-            advice = PORT_ADVICE
-        super().__init__(f"{describe_step(step)} could not {action}{where}: {type(cause).__name__}: {cause}{advice}")
-
-    @property
-    def is_connection_error(self) -> bool:
-        """Whether the step failed to reach a server, so that a retry may succeed."""
-        names = {each.__name__ for each in type(self.cause).__mro__}
-        is_network_error = isinstance(self.cause, OSError) and not isinstance(self.cause, FILE_ERRORS)
-        return is_network_error or isinstance(self.cause, BrokerError) or bool(names & CONNECTION_ERRORS)
-
-
 class Blueprint[Parent]:
     """An ordered list of steps and their shared lifecycle state.
 
@@ -139,11 +96,12 @@ class Blueprint[Parent]:
         A Placement, in either ``extra`` or ``users``, inserts its step into ``steps``: see ``placed``.
         """
         added = [*extra, *users]
-        steps = placed(steps, [each for each in added if isinstance(each, Placement)])
+        placements = [each for each in added if isinstance(each, Placement)]
         classes = [each for each in added if not isinstance(each, Placement)]
+        steps = placed(steps, placements)
         self.name = name
         self.state = State.NEW
-        self.restart_count = -1
+        self.restart_count = -1  # the first start makes it 0
         self.starting: Step[Parent] | None = None
         self._classes = order_steps(name, steps, classes)
         # Steps that the package itself adds, such as those for Celery projects, do not count as user-defined.
@@ -167,12 +125,16 @@ class Blueprint[Parent]:
 
     def apply(self, parent: Parent) -> Blueprint[Parent]:
         """Instantiate every step, create the included ones, and return the blueprint. May raise StepError."""
-        self._instances = [
-            self._call_step("be instantiated", each, _instantiate, each, parent) for each in self._classes
-        ]
+        # As in Celery, all steps exist before the first is created, because ``__init__`` may add to the parent.
+        self._instances = []
+        for step_class in self._classes:
+            instance = self._call_step("be instantiated", step_class, _instantiate, step_class, parent)
+            self._instances.append(instance)
+
         self._steps = ()
         for step in self._instances:
-            if self._call_step("be created", type(step), step.include, parent):
+            is_included = self._call_step("be created", type(step), step.include, parent)
+            if is_included:
                 self._steps += (step,)
         logger.debug("%s blueprint: %s", self.name, " -> ".join(step.name for step in self._steps))
         return self
@@ -186,17 +148,19 @@ class Blueprint[Parent]:
         self.restart_count += 1
         for step in self._steps:
             self._start_step(step, parent)
-            if self.state is not State.STARTING:
+            if self.state is not State.STARTING:  # another greenlet has closed or stopped it while the step waited
                 return
         self._transition(Event.STARTED)
 
     def close(self, parent: Parent) -> None:
         """Ask every started step, in reverse order, to stop accepting work. Each step is closed only once."""
-        closes = self.state in {State.STARTING, State.RUNNING}
+        was_open = self.state in {State.STARTING, State.RUNNING}
         self._transition(Event.CLOSE)
-        if closes:
-            for step in tuple(reversed(self._started)):
-                self._guarded("close", step, parent)
+        if not was_open:
+            return
+        started = self._started.copy()  # a concurrent stop removes steps from the list
+        for step in reversed(started):
+            self._guarded("close", step, parent)
 
     def stop(self, parent: Parent) -> None:
         """Stop every started step in reverse order, and wait. If one fails, the rest are still stopped."""
@@ -227,7 +191,7 @@ class Blueprint[Parent]:
         level = self._level(step)
         logger.log(level, "%s blueprint: starting %s", self.name, step.name)
         started_at = time.monotonic()
-        self._started.append(step)
+        self._started.append(step)  # already now, so that a step that fails halfway is stopped too
         self.starting = step
         try:
             self._call_step("start", type(step), step.start, parent)
@@ -237,16 +201,19 @@ class Blueprint[Parent]:
             raise
         finally:
             self.starting = None
-        logger.debug("%s blueprint: %s started in %.1f ms", self.name, step.name, (time.monotonic() - started_at) * 1e3)
+        milliseconds = (time.monotonic() - started_at) * 1_000
+        logger.debug("%s blueprint: %s started in %.1f ms", self.name, step.name, milliseconds)
+
+        # A close or stop that came while the step was starting may have found nothing to close or stop. So repeat it.
         if self.state is State.CLOSING:
             self._guarded("close", step, parent)
-        elif self.state is not State.STARTING:  # it may have been stopped before it had anything to stop
+        elif self.state is not State.STARTING:
             self._guarded("stop", step, parent)
 
     def _stop_steps(self, parent: Parent, method: str) -> None:
         self._transition(Event.STOP)
         while self._started:
-            step = self._started[-1]
+            step = self._started[-1]  # it stays in the list while it stops, so that a concurrent stop waits for it too
             logger.log(self._level(step), "%s blueprint: stopping %s", self.name, step.name)
             self._guarded(method, step, parent)
             if step in self._started:  # unless a concurrent stop got there first
@@ -255,7 +222,9 @@ class Blueprint[Parent]:
             self._transition(Event.ENDED)
 
     def _level(self, step: Step[Parent]) -> int:
-        return logging.INFO if type(step) in self._users else logging.DEBUG
+        if type(step) in self._users:
+            return logging.INFO
+        return logging.DEBUG
 
     def _call_step[Result](
         self, action: str, step_class: type[Step[Any]], call: Callable[..., Result], *args: Any
@@ -283,4 +252,7 @@ class Blueprint[Parent]:
 
 def _instantiate(step_class: type[Step[Any]], parent: Any) -> Step[Any]:
     """Instantiate a step. Its ``__init__`` takes either the parent, as in Celery, or no arguments."""
-    return step_class(parent) if signature_of(step_class).parameters else step_class()
+    takes_parent = bool(signature_of(step_class).parameters)
+    if takes_parent:
+        return step_class(parent)
+    return step_class()

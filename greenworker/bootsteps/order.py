@@ -55,12 +55,14 @@ def placed(steps: Sequence[StepClass], extra: Iterable[Placement]) -> tuple[Step
         names = [step.name for step in order]
         if anchor is None:
             order.append(placement.step)
-        elif anchor in names:
-            order.insert(names.index(anchor) + (0 if placement.before else 1), placement.step)
-        else:
+        elif anchor not in names:
             raise ValueError(
                 f"step {placement.step.name!r} refers to unknown step {anchor!r}; the steps are: {', '.join(names)}"
             )
+        elif placement.before:
+            order.insert(names.index(anchor), placement.step)
+        else:
+            order.insert(names.index(anchor) + 1, placement.step)
     return tuple(order)
 
 
@@ -73,16 +75,16 @@ def load_user_steps(section: str, steps: Iterable[StepClass | str]) -> list[Step
     found: list[StepClass] = []
     pending = list(steps)
     while pending:
-        named = pending.pop(0)
         try:
-            step: StepClass = load_class(f"[{section}] steps", named, Step) if isinstance(named, str) else named
+            step = _as_class(section, pending.pop(0))
         except SettingsError as exc:
             problems += exc.problems
             continue
         if step in found:
             continue
         found.append(step)
-        if section != "consumer" and issubclass(step, ConsumerStep) and step.takes_messages():
+        needs_connection = issubclass(step, ConsumerStep) and step.takes_messages()
+        if needs_connection and section != "consumer":
             problems.append(
                 f"[{section}] steps: {describe_step(step)} defines get_consumers, but this blueprint has "
                 "no connection: list it in [consumer] steps"
@@ -91,6 +93,12 @@ def load_user_steps(section: str, steps: Iterable[StepClass | str]) -> list[Step
     if problems:
         raise SettingsError(problems)
     return found
+
+
+def _as_class(section: str, step: StepClass | str) -> StepClass:
+    if isinstance(step, str):
+        return load_class(f"[{section}] steps", step, Step)
+    return step
 
 
 def _is_user_class(required: Any) -> bool:
@@ -114,8 +122,9 @@ def load_class[Base](setting: str, name: str, base: type[Base]) -> type[Base]:
 
 
 def _public_name(cls: type) -> str:
-    module = "greenworker.bootsteps" if cls is Step else cls.__module__
-    return f"{module}.{cls.__qualname__}"
+    if cls is Step:
+        return "greenworker.bootsteps.Step"  # the name by which users import it
+    return f"{cls.__module__}.{cls.__qualname__}"
 
 
 def order_steps(blueprint: str, builtin: Sequence[StepClass], users: Sequence[StepClass]) -> tuple[StepClass, ...]:
@@ -135,14 +144,17 @@ def order_steps(blueprint: str, builtin: Sequence[StepClass], users: Sequence[St
         sorter.prepare()
     except CycleError as exc:
         raise StepOrderError([_cycle_message(blueprint, exc.args[1], builtin)]) from None
+
+    # The sorter only says which steps may come next. Of those, take the one that wants to be earliest.
     positions = _positions(builtin, steps)
     order: list[StepClass] = []
     ready: list[tuple[_Position, int, StepClass]] = []
     while sorter.is_active():
         for step in sorter.get_ready():
             heapq.heappush(ready, (positions[step], steps.index(step), step))
-        order.append(heapq.heappop(ready)[2])
-        sorter.done(order[-1])
+        _, _, earliest = heapq.heappop(ready)
+        order.append(earliest)
+        sorter.done(earliest)
     return tuple(order)
 
 
@@ -150,7 +162,8 @@ def _add_constraints(
     step: StepClass, steps: Sequence[StepClass], predecessors: dict[StepClass, set[StepClass]], blueprint: str
 ) -> Iterator[str]:
     """Add the ordering constraints of ``step`` to ``predecessors``, and yield any problems with them."""
-    earlier, later = (*_references(step.requires), *_references(step.after)), _references(step.before)
+    earlier = (*_references(step.requires), *_references(step.after))
+    later = _references(step.before)
     required = predecessors.setdefault(step, set())
     for reference in (*earlier, *later):
         found = _find(reference, steps)
@@ -170,35 +183,44 @@ def _add_constraints(
 
 def _positions(builtin: Sequence[StepClass], steps: Sequence[StepClass]) -> dict[StepClass, _Position]:
     """Return each step's preferred position: integers for built-in steps, with user steps in between."""
-    positions: dict[StepClass, _Position] = {
-        step: (_END + number,) if step.last else (float(number),) for number, step in enumerate(builtin)
-    }
-
-    def position(step: StepClass) -> _Position:
-        if step not in positions:
-            number = float(steps.index(step))
-            positions[step] = (_END - 1, number)  # provisional, in case two steps are placed next to each other
-            name = step.before or step.after or step.near
-            anchor = None if name is None else _find(name, steps)
-            if anchor is not None:
-                anchor_position = position(anchor)
-                positions[step] = (
-                    (*anchor_position, number)
-                    if step.after
-                    else (*anchor_position[:-1], anchor_position[-1] + _BEFORE, number)
-                )
-        return positions[step]
-
+    positions: dict[StepClass, _Position] = {}
+    for number, step in enumerate(builtin):
+        if step.last:
+            positions[step] = (_END + number,)
+        else:
+            positions[step] = (float(number),)
     for step in steps:
-        position(step)
+        _add_position(step, steps, positions)
     return positions
 
 
-def _references(references: Any) -> Collection[Any]:
+def _add_position(step: StepClass, steps: Sequence[StepClass], positions: dict[StepClass, _Position]) -> None:
+    """Put a user's step beside the one that it names, its anchor. Without one, it goes to the end."""
+    if step in positions:
+        return
+    number = float(steps.index(step))  # breaks the tie between steps with the same anchor
+    positions[step] = (_END - 1, number)  # set at once, which ends the recursion if two steps name each other
+    name = step.before or step.after or step.near
+    if name is None:
+        return
+    anchor = _find(name, steps)
+    if anchor is None:
+        return
+    _add_position(anchor, steps, positions)
+    *outer, own = positions[anchor]
+    if step.after:
+        positions[step] = (*outer, own, number)  # a tuple sorts right after one with which it begins
+    else:
+        positions[step] = (*outer, own + _BEFORE, number)
+
+
+def _references(references: str | type | Collection[Any] | None) -> Collection[Any]:
     """Return the steps that an attribute refers to, whether it holds one or several."""
     if references is None:
         return ()
-    return (references,) if isinstance(references, (str, type)) else references
+    if isinstance(references, (str, type)):
+        return (references,)
+    return references
 
 
 def _find(reference: Any, steps: Sequence[StepClass]) -> StepClass | None:
@@ -207,12 +229,22 @@ def _find(reference: Any, steps: Sequence[StepClass]) -> StepClass | None:
         return reference
     name = _name_of(reference)
     for step in steps:
-        if name in {step.name, _name_of(step), _name_of(step).replace(":", ".")}:
+        class_name = _name_of(step)
+        if name in {step.name, class_name, class_name.replace(":", ".")}:
             return step
     if name.startswith("celery.worker."):
-        squashed = name.replace(":", ".").rpartition(".")[2].lower()
-        squashed = _CELERY_ALIASES.get(squashed, squashed)
-        return next((step for step in steps if step.name.replace("_", "") == squashed), None)
+        return _find_counterpart(name, steps)
+    return None
+
+
+def _find_counterpart(celery_name: str, steps: Sequence[StepClass]) -> StepClass | None:
+    """Return our step for one of Celery's, such as ``pool`` for ``celery.worker.components:Pool``."""
+    _, _, class_name = celery_name.replace(":", ".").rpartition(".")
+    wanted = class_name.lower()
+    wanted = _CELERY_ALIASES.get(wanted, wanted)
+    for step in steps:
+        if step.name.replace("_", "") == wanted:
+            return step
     return None
 
 
@@ -220,7 +252,9 @@ def _name_of(reference: Any) -> str:
     """Return ``module:Class`` for a class. (Celery's steps also have their module in ``__qualname__``.)"""
     if not isinstance(reference, type):
         return str(reference)
-    return f"{reference.__module__}:{reference.__qualname__.removeprefix(f'{reference.__module__}.')}"
+    module = reference.__module__
+    name = reference.__qualname__.removeprefix(f"{module}.")
+    return f"{module}:{name}"
 
 
 def describe_step(step: type) -> str:

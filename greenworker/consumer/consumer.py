@@ -18,19 +18,20 @@ import logging
 import math
 import threading
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any
 
 from greenworker.app.services import connection_options, revoke_store, stored_commands
 from greenworker.base.clock import backoff
 from greenworker.bootsteps import Blueprint, Step
-from greenworker.bootsteps.blueprint import StepError
+from greenworker.bootsteps.step_error import StepError
 from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
 from greenworker.broker.drivers import driver_class_for, open_any
 from greenworker.broker.listener import Listener
 from greenworker.broker.source import Source
+from greenworker.consumer.control_state import ControlState
 from greenworker.consumer.custom_consumers import CustomConsumers
 from greenworker.consumer.pacing import Pacing
 from greenworker.consumer.parts import WorkerParts
@@ -38,62 +39,16 @@ from greenworker.consumer.queues import ConsumedQueues, Prefetch, bind_delays, d
 from greenworker.consumer.strategy import Intake
 from greenworker.control.cluster import Cluster
 from greenworker.control.node import Node
-from greenworker.errors import BrokerError, GreenworkerError, StateFolderError
+from greenworker.errors import BrokerError, StateFolderError
 from greenworker.execution.ledger import REDELIVERY_TIMEOUT
 from greenworker.execution.request import Request
 from greenworker.execution.revocations import STORE_TIMEOUT, SharedRevokes
-from greenworker.execution.state_table import StateTable
 from greenworker.protocol.control_state import PersistedCommand
 from greenworker.protocol.display import bounded_repr
 from greenworker.settings.checks import MAX_QUEUE_NAME_BYTES
 
 logger = logging.getLogger(__name__)
-MAX_COMMANDS = 1_000
 RECOVERY_DELAY = 1.0  # seconds that a new connection must last, because a broker may accept it and fail each poll
-
-
-class ControlState:
-    """The latest persisted control command for each subject (protocol/control_state). Thread-safe.
-
-    Through it, a node catches up on the commands that were issued while it was offline.
-    """
-
-    def __init__(self, changed_at: StateTable, apply_command: Callable[[PersistedCommand], None]) -> None:
-        """``changed_at`` maps each subject to the time it was last changed on this node, by any command.
-
-        ``apply_command`` raises GreenworkerError or ValueError for a command that does not apply to this node.
-        """
-        self._changed_at = changed_at
-        self._apply_command = apply_command
-        self._known: dict[str, PersistedCommand] = {}  # by subject, oldest first
-
-    @property
-    def known(self) -> list[PersistedCommand]:
-        """The latest command for each subject. Other nodes may ask, so this includes those that do not apply here."""
-        return [*self._known.values()]
-
-    def remember(self, command: PersistedCommand) -> None:
-        """Record a command so that it can be passed on to other nodes."""
-        last = self._known.get(command.subject)
-        if last is None or command.at > last.at:
-            self._known.pop(command.subject, None)
-            self._known[command.subject] = command
-        if len(self._known) > MAX_COMMANDS:
-            self._known.pop(next(iter(self._known)), None)
-
-    def apply(self, commands: Iterable[PersistedCommand]) -> None:
-        """Apply commands that this node may have missed, unless a later command has superseded them."""
-        for command in commands:
-            self.remember(command)
-            if command.at <= self._changed_at.entries.get(command.subject, ""):
-                continue
-            try:
-                self._apply_command(command)
-            except (GreenworkerError, ValueError, TypeError) as exc:
-                logger.debug("Skipping a control command that does not apply to this node: %s: %s", command, exc)
-            else:
-                self._changed_at.put({command.subject: command.at})
-                logger.info("Applied a control command issued while this node was offline: %s", command)
 
 
 class Consumer:
@@ -143,17 +98,16 @@ class Consumer:
         self.custom_consumers = CustomConsumers(connect, parts.timer, self)
         self.loop: Callable[[], None] | None = None
         self.agents: Mapping[str, Any] = {}  # by name; see consumer/actor
-        self.prefetch = Prefetch(
-            parts.pool,
-            1 if parts.settings.worker.disable_prefetch else parts.settings.worker.prefetch_multiplier,
-            parts.settings.worker.deferred_limit,
-            parts.prefetch_bytes,
-        )
+        worker_settings = parts.settings.worker
+        multiplier = worker_settings.prefetch_multiplier
+        if worker_settings.disable_prefetch:
+            multiplier = 1  # one message for each slot; to a broker, 0 would mean no limit
+        self.prefetch = Prefetch(parts.pool, multiplier, worker_settings.deferred_limit, parts.prefetch_bytes)
         self.queues = ConsumedQueues(
             parts.queues,
             lambda: parts.results.full,
             parts.paused_queues,
-            strict_order=parts.settings.worker.queue_order == "strict",
+            strict_order=worker_settings.queue_order == "strict",
             changed_at=parts.changed_at,
         )
         self.pacing = Pacing(parts, self.intake, self.prefetch, self.queues)
@@ -214,7 +168,8 @@ class Consumer:
 
     def _apply_command(self, command: PersistedCommand) -> None:
         """Apply a persisted control command to this node (see ControlState)."""
-        arguments, limits = command.arguments, self.parts.task_limits
+        arguments = command.arguments
+        limits = self.parts.task_limits
         if command.command == "pause":
             self.queues.pause(arguments["queue"], command.at)
         elif command.command == "resume":
@@ -321,6 +276,7 @@ class Consumer:
         while not self.stopping.is_set():
             try:
                 self.blueprint.start(self)
+                # It has connected, so the next outage begins with the shortest delay again.
                 delays = backoff(broker.reconnect_delay, broker.reconnect_delay_max)
                 if self.loop is not None:  # None if the consumer was stopped before the last step started
                     self._ready()
@@ -330,13 +286,16 @@ class Consumer:
                 self.parts.services.dispatcher.requeue_pending()
                 logger.warning("Connection to the broker lost: %s. Running tasks continue.", exc)
             except StepError as exc:
-                if not self._has_consumed and not self.closing.is_set() and not exc.is_connection_error:
+                if self._is_starting_up() and not exc.is_connection_error:
                     raise
                 logger.error("Cannot consume: %s. Running tasks continue.", exc)
             except BrokerError as exc:
-                if not self._has_consumed and not self.closing.is_set():
+                if self._is_starting_up():
                     raise  # the settings are wrong, and at startup an operator is there to see the error
-                logger.log(logging.INFO if self.closing.is_set() else logging.ERROR, "Cannot consume: %s", exc)
+                if self.closing.is_set():
+                    logger.info("Cannot consume: %s", exc)  # to be expected if a stop interrupts the connecting
+                else:
+                    logger.error("Cannot consume: %s", exc)
             finally:
                 self._tear_down_connection()
             if self.closing.is_set():
@@ -344,6 +303,9 @@ class Consumer:
             else:
                 gc.collect()  # a closed connection leaves 0.5 MB in reference cycles, which would otherwise linger
                 self.closing.wait(next(delays))
+
+    def _is_starting_up(self) -> bool:
+        return not self._has_consumed and not self.closing.is_set()
 
     def consumes(self, queue: str) -> bool:
         """Return whether this queue is currently consumed. Safe to call from any greenlet or thread."""
@@ -396,7 +358,7 @@ class Consumer:
     def run_calls(self) -> None:
         """Run the calls scheduled with ``call_soon``, then update the prefetch and the consumed queues."""
         self.called = False
-        for _ in range(len(self._calls)):
+        for _ in range(len(self._calls)):  # not those that are added meanwhile, which could keep the loop here for ever
             call = self._calls.popleft()
             try:
                 call()
@@ -452,12 +414,17 @@ class Consumer:
 
     def _return_unstarted(self) -> None:
         """Avoid the mark of a redelivery if the broker can, because the next worker would count that as a crash."""
-        can_release = driver_class_for(self.parts.settings.broker.url[0]).can_release
-        self.parts.services.dispatcher.requeue_pending(Settlement.RELEASE if can_release else Settlement.REQUEUE)
+        driver = driver_class_for(self.parts.settings.broker.url[0])
+        settlement = Settlement.REQUEUE
+        if driver.can_release:
+            settlement = Settlement.RELEASE
+        self.parts.services.dispatcher.requeue_pending(settlement)
 
     def _ready(self) -> None:
         self._has_consumed = True
-        self._recovered_at = min(self._recovered_at, self.parts.services.clock.monotonic() + RECOVERY_DELAY)
+        # This changes nothing on the first connection, before which there was nothing to recover from.
+        now = self.parts.services.clock.monotonic()
+        self._recovered_at = min(self._recovered_at, now + RECOVERY_DELAY)
         self.custom_consumers.begin()
         self._expect_redeliveries()
         if not self.closing.is_set():
@@ -473,7 +440,8 @@ class Consumer:
 
     def _forget(self, forget: Callable[[], None]) -> None:
         """Call ``forget``, or postpone it while a queue is paused: its messages are only redelivered on resume."""
-        if all(map(self.consumes, self.queues.names)):
+        consumes_all_queues = all(self.consumes(name) for name in self.queues.names)
+        if consumes_all_queues:
             forget()
         elif forget is self._forget_lost:  # otherwise a newer cleanup that covers this one is already scheduled
             self._forget_later(forget)

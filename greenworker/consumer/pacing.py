@@ -29,7 +29,15 @@ from greenworker.consumer.parts import WorkerParts
 from greenworker.consumer.queues import ConsumedQueues, Prefetch
 from greenworker.consumer.strategy import Intake
 from greenworker.execution.request import Stage
-from greenworker.execution.scheduling.look_ahead import MIN_IN_ORDER, MIN_KEPT, ORDER_HORIZON, LookAhead, Returning
+from greenworker.execution.scheduling.look_ahead import (
+    MIN_IN_ORDER,
+    MIN_KEPT,
+    ORDER_HORIZON,
+    LookAhead,
+    Plan,
+    Returning,
+)
+from greenworker.execution.scheduling.scheduler import Backlog
 from greenworker.execution.scheduling.waits import RATE
 
 HORIZON = 2.0  # seconds of work
@@ -74,7 +82,9 @@ class Pacer:
         pulls: bool = False,
         min_ahead: int = MIN_AHEAD,
     ) -> None:
-        self._at_least = min_ahead if looks_ahead else 1
+        self._at_least = 1
+        if looks_ahead:
+            self._at_least = min_ahead
         self._pulls = pulls
         self._looks_ahead = looks_ahead
         self._finished: deque[tuple[float, int]] = deque()  # samples of (time, Load.finished)
@@ -93,12 +103,17 @@ class Pacer:
         free = max(0, load.slots - load.running)
         ahead = self._ahead(now, load)
         is_filling = self._pulls and load.running > self._running and ahead < self._full_ahead(load.slots)
-        self.interval = FILL_INTERVAL if is_filling else INTERVAL
+        self.interval = INTERVAL
+        if is_filling:
+            self.interval = FILL_INTERVAL
         self._running = load.running
+
         # Those that have just started may be about to be acked early, so they count from the next update.
         fresh = max(0, load.started - self._started)
         self._started = load.started
         unacked = max(0, load.unacked - fresh)
+
+        # Grow by more than is needed, or the next task's start would call for another change.
         needed = unacked + ahead
         margin = ahead // 2
         if not load.waiting:
@@ -107,17 +122,22 @@ class Pacer:
         self._peak = max(self._peak, ample)
         if needed > self.count:
             self.count = ample
+
+        # Shrink only to the most that was called for since the last chance, so that a lull changes nothing.
         if now >= self._shrink_at:
             if self._peak <= self.count * SHRINK_THRESHOLD:
                 self.count = self._peak
             self._peak = ample
             self._shrink_at = now + SHRINK_INTERVAL
         self.count = min(self.count, bound)
+
         may_need_more = load.waiting or unacked < load.unacked
         if self.count == bound or not may_need_more:
             return SHRINK_INTERVAL
         # The start of a task with a late ack does not wake the loop, so the loop has to look again by itself.
-        return self.interval if free else SLOW_INTERVAL
+        if free:
+            return self.interval
+        return SLOW_INTERVAL
 
     def _ahead(self, now: float, load: Load) -> int:
         return max(self._min_ahead(load.slots, load.running), self._recently_finished(now, load.finished))
@@ -139,7 +159,9 @@ class Pacer:
         while len(samples) > 1 and samples[1][0] <= now - HORIZON:
             samples.popleft()
         since, before = samples[0]
-        return round((finished - before) * HORIZON / max(HORIZON, now - since))
+        # After a quiet time, the oldest sample is from long before the horizon.
+        seconds = max(HORIZON, now - since)
+        return round((finished - before) * HORIZON / seconds)
 
 
 class OrderedPacer(Pacer):
@@ -157,7 +179,7 @@ class OrderedPacer(Pacer):
         loads.append((now, load))
         while len(loads) > 1 and loads[1][0] <= now - ORDER_HORIZON:
             loads.popleft()
-        earlier = loads[0][1]
+        _, earlier = loads[0]
         started = load.started - earlier.started
         expected = started
         if self._shrink_delay:  # a cut would come too late once the pool is full, and RabbitMQ takes nothing back
@@ -165,7 +187,9 @@ class OrderedPacer(Pacer):
         if started >= earlier.waiting:  # none has waited long, so the round trip to the broker may be the limit
             return max(MIN_IN_ORDER, 2 * expected)
         ahead = max(MIN_IN_ORDER, expected)
-        if now >= self._cut_at + self._shrink_delay and self.count > load.unacked + 2 * ahead:
+        may_cut = now >= self._cut_at + self._shrink_delay
+        is_far_ahead = self.count > load.unacked + 2 * ahead
+        if may_cut and is_far_ahead:
             self.count = load.unacked + ahead
             self._cut_at = now
         return ahead
@@ -198,7 +222,8 @@ class Pacing:
         """Start afresh, for a new connection."""
         parts = self._parts
         can_release = self._returning is Returning.RELEASE
-        is_fixed = not (self._disabled or parts.settings.origin("worker", "prefetch_multiplier").is_default)
+        has_own_multiplier = not parts.settings.origin("worker", "prefetch_multiplier").is_default
+        is_fixed = has_own_multiplier and not self._disabled
         # On a queue with a single active consumer, each change would hand the queue over to another worker. A queue
         # that we do not declare may be of that kind.
         may_change = can_release or all(each.declare and not each.has_single_consumer for each in parts.queues.values())
@@ -207,15 +232,7 @@ class Pacing:
         self._prefetch.paced = None
         self._limits = {}
         if may_change and not is_fixed:
-            if self._keeps_order():
-                self._pacer = OrderedPacer(parts.pool.size, 0.0 if can_release else ORDERED_SHRINK_DELAY)
-            else:
-                self._pacer = Pacer(
-                    parts.pool.size,
-                    looks_ahead=not self._disabled,
-                    pulls=can_release,
-                    min_ahead=MIN_KEPT if self._returning is Returning.REPUBLISH else MIN_AHEAD,
-                )
+            self._pacer = self._make_pacer()
             self._prefetch.paced = self._pacer.count
         if may_change and not self._disabled:
             self._look_ahead = LookAhead(
@@ -226,6 +243,19 @@ class Pacing:
                 nameless=parts.services.dispatcher.nameless,
             )
         parts.services.dispatcher.can_search = can_release and self._look_ahead is not None
+
+    def _make_pacer(self) -> Pacer:
+        slots = self._parts.pool.size
+        can_release = self._returning is Returning.RELEASE
+        if self._keeps_order():
+            shrink_delay = ORDERED_SHRINK_DELAY
+            if can_release:
+                shrink_delay = 0.0  # such a broker keeps no count, so a change costs nothing
+            return OrderedPacer(slots, shrink_delay)
+        min_ahead = MIN_AHEAD
+        if self._returning is Returning.REPUBLISH:
+            min_ahead = MIN_KEPT
+        return Pacer(slots, looks_ahead=not self._disabled, pulls=can_release, min_ahead=min_ahead)
 
     def _keeps_order(self) -> bool:
         """Return whether other processes of this worker share its queues, and there is an order to keep."""
@@ -251,6 +281,7 @@ class Pacing:
             self._prefetch.pace(source, self._pacer.count)
         elif self._parts.pool.pending and self._parts.pool.free_slots <= 0:
             wait = SLOW_INTERVAL  # nothing could start, so the update that was skipped is not worth a wake-up
+
         if self._ends_with_backlog and not self._parts.pool.pending:
             self._ends_with_backlog = False
             self._review_at = now
@@ -258,8 +289,13 @@ class Pacing:
             if now >= self._review_at:
                 self._review(source, now)
             wait = min(wait, self._review_at - now)
-        if not self._disabled:
-            return wait
+
+        if self._disabled:
+            return self._wait_without_prefetch(wait, now)
+        return wait
+
+    def _wait_without_prefetch(self, wait: float, now: float) -> float:
+        """Shorten the loop's wait, so that it notices when there is room for the next message."""
         if self.room():
             self._had_room_at = now
             if self._in_hand():
@@ -291,15 +327,9 @@ class Pacing:
         if self._look_ahead is None:
             return
         prefetch = self._prefetch.target()
-        backlogs = [
-            row._replace(waiting=0) if row.held_by is RATE and services.dispatcher.takes_backlog(row.task) else row
-            for row in services.scheduler.backlogs()
-        ]
-        if services.fair is not None:
-            backlogs = services.fair.for_look_ahead(backlogs)
         plan = self._look_ahead.review(
             now,
-            backlogs,
+            self._backlogs(),
             prefetch=prefetch,
             is_full=source.unsettled >= prefetch,
             free_slots=self._parts.pool.size - self._parts.pool.busy,
@@ -314,6 +344,26 @@ class Pacing:
         if services.fair is not None:
             plan.extra += services.fair.extra_prefetch()
             self._needs_review = True
+        self._apply_limits(source, plan)
+        self._return_tasks(plan)
+        has_more = [_search(source, search, self._look_ahead) for search in plan.searches]  # a list, so that all run
+        if any(has_more):
+            self._review_at = now + INTERVAL + REVIEW_COST * len(services.ledger)
+
+    def _backlogs(self) -> list[Backlog]:
+        services = self._parts.services
+        backlogs = []
+        for row in services.scheduler.backlogs():
+            is_taken_whole = row.held_by is RATE and services.dispatcher.takes_backlog(row.task)
+            if is_taken_whole:  # to be parked, so the look-ahead has nothing to hold back
+                backlogs.append(row._replace(waiting=0))
+            else:
+                backlogs.append(row)
+        if services.fair is not None:
+            return services.fair.for_look_ahead(backlogs)
+        return backlogs
+
+    def _apply_limits(self, source: Source, plan: Plan) -> None:
         if plan.limits != self._limits:
             self._limits = plan.limits
             source.set_queue_limits(plan.limits)
@@ -324,14 +374,14 @@ class Pacing:
             self._prefetch.ceiling = sys.maxsize
         self._prefetch.look_ahead = plan.extra
         self._prefetch.pace(source, self._prefetch.paced)
+
+    def _return_tasks(self, plan: Plan) -> None:
+        dispatcher = self._parts.services.dispatcher
         for (task, queue), count in plan.returns.items():
             if self._returning is Returning.RELEASE:
-                services.dispatcher.release(task, queue, count)
+                dispatcher.release(task, queue, count)
             else:
-                services.dispatcher.republish_last(task, queue, count)
-        has_more = [_search(source, search, self._look_ahead) for search in plan.searches]
-        if any(has_more):
-            self._review_at = now + INTERVAL + REVIEW_COST * len(services.ledger)
+                dispatcher.republish_last(task, queue, count)
 
     def _count_unsettled(self) -> Counter[str]:
         deliveries = (request.delivery for request in self._parts.services.ledger.at(*Stage))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
 from greenworker.app.services import connection_options
@@ -58,7 +58,7 @@ class ConnectionStep(ConsumerStep[Consumer]):
         """
         broker = consumer.parts.settings.broker
         delays = backoff(broker.reconnect_delay, broker.reconnect_delay_max)
-        first = consumer.blueprint.restart_count == 0
+        is_first_start = consumer.blueprint.restart_count == 0
         reminder = LogThrottle(consumer.parts.services.clock)
         logged: dict[str, str] = {}  # URL -> last error logged
         while True:
@@ -70,20 +70,22 @@ class ConnectionStep(ConsumerStep[Consumer]):
                 try:
                     return self._open(consumer, url)
                 except (BrokerError, StateFolderError) as exc:
-                    permanent = isinstance(exc, StateFolderError) or (
-                        isinstance(exc, LoginRefusedError) and len(broker.url) == 1
-                    )
-                    if first and permanent:
+                    if is_first_start and _is_permanent(exc, broker.url):
                         raise
-                    if remind or logged.get(url) != str(exc):
+                    is_news = logged.get(url) != str(exc)  # an outage of hours must not fill the log
+                    if is_news or remind:
                         logger.error("Cannot connect to %s (retrying in %.1f s)", exc, delay)
                     logged[url] = str(exc)
             consumer.closing.wait(delay)
 
     @staticmethod
     def _open(consumer: Consumer, url: str) -> Source:
-        parts, settings = consumer.parts, consumer.parts.settings
+        parts = consumer.parts
+        settings = parts.settings
         for_celery = parts.app.engine is not None
+        room = None
+        if settings.worker.disable_prefetch:
+            room = consumer.pacing.room
         return make_source(
             url,
             connection_options(settings),
@@ -94,7 +96,7 @@ class ConnectionStep(ConsumerStep[Consumer]):
                 by_priority=for_celery or settings.worker.queue_order == "shared",
                 for_celery=for_celery,
                 prefetch_bytes=consumer.prefetch.begin_bytes(),
-                room=consumer.pacing.room if settings.worker.disable_prefetch else None,
+                room=room,
                 has_long_tasks=consumer.pacing.has_recipe_for_long_tasks(),
                 has_failover=len(settings.broker.url) > 1,
                 waits_for_queues=consumer.blueprint.restart_count > 0,
@@ -107,6 +109,13 @@ class ConnectionStep(ConsumerStep[Consumer]):
                 visibility_timeout=settings.broker.visibility_timeout,
             ),
         )
+
+
+def _is_permanent(error: Exception, urls: Sequence[str]) -> bool:
+    """Return whether trying again is of no use. Where one broker refuses the login, another may still accept it."""
+    if isinstance(error, LoginRefusedError):
+        return len(urls) == 1
+    return isinstance(error, StateFolderError)
 
 
 class Revokes(ConsumerStep[Consumer]):
@@ -244,14 +253,18 @@ class Evloop(ConsumerStep[Consumer]):
         consumer.loop = None
 
     def info(self, consumer: Consumer) -> Mapping[str, Any]:
-        return {"loop": "synloop" if consumer.parts.hub is None else "asynloop"}
+        if consumer.parts.hub is None:
+            return {"loop": "synloop"}
+        return {"loop": "asynloop"}
 
 
 def receive(consumer: Consumer) -> None:
     """Pump the source until the consumer is stopped. Raises ConnectionLostError."""
-    source, parts = consumer.source, consumer.parts
-    pool, results, dispatcher = parts.pool, parts.results, parts.services.dispatcher
+    source = consumer.source
     assert source is not None
+    pool = consumer.parts.pool
+    results = consumer.parts.results
+    dispatcher = consumer.parts.services.dispatcher
     seen: object = None
     while not consumer.stopping.is_set():
         # The inputs to the prefetch and the set of consumed queues. They are unchanged in most iterations.
@@ -259,10 +272,15 @@ def receive(consumer: Consumer) -> None:
         if consumer.called or state != seen:
             seen = state
             consumer.run_calls()
+
         wait = consumer.pacing.update(source)
-        busy = pool.run_waiting()
-        source.pump(0.0 if busy else min(wait, MAX_WAIT))
-    source.flush()
+        # Only the solo pool runs its tasks here, in the loop. It may have more of them, so the loop must not sleep.
+        has_run_a_job = pool.run_waiting()
+        if has_run_a_job:
+            wait = 0.0
+        # This writes the acks, waits for the broker, and hands each message to ``Intake.on_delivery``.
+        source.pump(min(wait, MAX_WAIT))
+    source.flush()  # the acks of the last tasks
 
 
 # ControlStep precedes Tasks because a node must not consume if another node has its name. Revokes comes between the two

@@ -92,9 +92,9 @@ class Intake:
         self.received += 1
         services = self._services
         if delivery.redelivered and services.ledger.ack_moved(delivery):
-            return
+            return  # its copy is already elsewhere on the broker, and only the ack was lost
         if services.set_aside is not None and services.set_aside(delivery):
-            return
+            return  # it waits on the broker for a limit
         envelope = delivery.envelope
         try:
             # Skip oversized bodies, which decode_task rejects more cheaply.
@@ -174,7 +174,10 @@ class DefaultStrategy:
         request = self._request_class(message, self._task, delivery, services.clock.monotonic(), self._acks_late)
         services.ledger.add(request)
         try:
-            hooks = services.middleware.returned if request.returned else services.middleware.new
+            hooks = services.middleware.new
+            if request.returned:
+                hooks = services.middleware.returned
+            # A message that this worker has handed back must not be announced as received for a second time.
             released = services.dispatcher.released
             received_hooks = hooks.on_received
             if released:
@@ -209,7 +212,9 @@ class DefaultStrategy:
 def _delivery_count(delivery: Delivery) -> int:
     """Return how often the message was returned to its queue, or 0 if the broker does not count that."""
     count = delivery.envelope.headers.get("x-delivery-count")
-    return count if isinstance(count, int) else 0
+    if isinstance(count, int):
+        return count
+    return 0
 
 
 def resolve(named: Any, task: Task, option: str) -> Any:

@@ -124,20 +124,25 @@ class TaskExecutor:
     def perform(self, run: Run) -> None:  # noqa: PLR0912 - a helper would cost every task a call
         """Run and settle the request that is the subject of ``run``."""
         request: Request = run.subject
-        hooks = self._middleware.returned if request.returned else self._middleware.new
+        hooks = self._middleware.new
+        if request.returned:
+            hooks = self._middleware.returned
         is_postponed = False
         try:
             if not self._may_start(request, hooks):
                 is_postponed = request.stage is not Stage.SETTLED
                 return
+
             request.run = run
             request.started_at = self._clock.monotonic()
             request.move(Move.START)
             outcome = self._reason_to_skip(request)
             if outcome is None and not request.acks_late:
                 self._ack_early(request)
+                # That may have waited for the broker. The task can have been stopped meanwhile, and only starts now.
                 outcome = request.stopping
                 request.started_at = self._clock.monotonic()
+
             if outcome is None:
                 self.started[request.message.task] += 1
                 if request.child is None:
@@ -147,14 +152,12 @@ class TaskExecutor:
             else:
                 for on_skipped in hooks.on_skipped:
                     on_skipped(request, outcome)
+
             if request.stage is Stage.RUNNING:
                 request.move(Move.FINISH)
                 self._settler.settle(request, outcome)
             else:
-                level = logging.DEBUG if isinstance(outcome, Requeued) else logging.WARNING  # expected at shutdown
-                logger.log(
-                    level, "Task %s finished after it was settled; discarding %s", request, type(outcome).__name__
-                )
+                _log_discarded(request, outcome)
         except BaseException:
             # A bug in the worker, or a timeout that the task left running. Keep the slot and requeue the message.
             logger.exception(
@@ -201,10 +204,10 @@ class TaskExecutor:
         if request.stopping is not None:
             return request.stopping
         message = request.message
-        revocations = self._revocations
-        has_revocations = revocations.by_id or revocations.by_stamp
-        if has_revocations and (revoked := revocations.outcome_for(message, request.delivery)):
-            return revoked
+        if self._revocations.by_id or self._revocations.by_stamp:  # usually there are none, which saves the call
+            revoked = self._revocations.outcome_for(message, request.delivery)
+            if revoked:
+                return revoked
         if message.expires is not None and message.expires <= self._clock.utcnow():
             return Revoked("expired")
         if SENT_AGAIN in message.headers and may_block and self._settler.has_result(request):
@@ -226,8 +229,11 @@ class TaskExecutor:
             if limits is not None:
                 limits.end()
                 request.limits = None
+
+        # Such a body may have been cut off inside a transaction, which the slot's next task must not inherit.
         has_lost_deadlock = type(run.interrupted) is DeadlockError and type(outcome) is not Succeeded
-        if has_lost_deadlock or isinstance(run.interrupted, (StopTask, SystemExit)):
+        was_stopped = isinstance(run.interrupted, (StopTask, SystemExit))
+        if has_lost_deadlock or was_stopped:
             roll_back_stopped(run, partial(TimedCalls, self._timer, limits=self._limits))
         if request.task.run_checkpoints.used:
             outcome = _after_checkpoints(request, outcome)
@@ -271,7 +277,9 @@ class TaskExecutor:
     def _call_body(self, request: Request) -> Any:
         task = request.task
         message = request.message
-        body = task.__call__ if task.has_own_call else task.run  # not cached: users' tests patch ``run``
+        body: Callable[..., Any] = task.run  # not cached: users' tests patch ``run``
+        if task.has_own_call:
+            body = task.__call__
         if task.typed_call is not None:
             return self._call_typed(request, body, task.typed_call)
         if task.is_coroutine:
@@ -312,6 +320,13 @@ class TaskExecutor:
     def _kind_of_limits(self, request: Request) -> tuple[type[TimeLimits], type[BaseException]]:
         """Return the class that keeps the request's time limits, and the exception of theirs that a body may catch."""
         return TimeLimits, self.soft_limit_error
+
+
+def _log_discarded(request: Request, outcome: Outcome) -> None:
+    level = logging.WARNING
+    if isinstance(outcome, Requeued):
+        level = logging.DEBUG  # to be expected at a shutdown
+    logger.log(level, "Task %s finished after it was settled; discarding %s", request, type(outcome).__name__)
 
 
 def outcome_of(exc: BaseException, request: Request) -> Outcome:
@@ -364,7 +379,9 @@ def traceback_of(exc: BaseException, named: BaseException | None = None) -> str:
     If ``named`` is given, show that exception in the last line instead.
     """
     trace = exc.__traceback__
-    while trace is not None and trace.tb_next is not None and trace.tb_frame.f_code.co_filename in _OWN_FILES:
+    while trace is not None and trace.tb_next is not None:  # the last frame stays, even if it is ours
+        if trace.tb_frame.f_code.co_filename not in _OWN_FILES:
+            break
         trace = trace.tb_next
     return traceback_text(named or exc, trace)
 

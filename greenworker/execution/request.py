@@ -368,7 +368,9 @@ def current_request() -> Request | None:
     current = CURRENT.get()
     while isinstance(current, TaskContext):
         current = current.outer
-    return current if isinstance(current, Request) else None
+    if isinstance(current, Request):
+        return current
+    return None
 
 
 def cache_run_options(task: Task) -> RunOptions:

@@ -48,8 +48,10 @@ class KeepingPool(SlotPool):
         if not parked or run.subject is None:
             super().submit_run(run)
             return
-        index = self._find_parked(run.subject.name) if self._names else -1
-        if index is None:
+        index: int | None = -1  # without further slots, any will do
+        if self._names:
+            index = self._find_parked(run.subject.name)
+        if index is None:  # all parked slots serve other names, so one may have to make room for a new one
             self._stop_parked(len(self._slots) + 1 - self._size)
             self._spawn(run)
             return
@@ -60,12 +62,14 @@ class KeepingPool(SlotPool):
 
     def stop_idle(self) -> bool:
         """Stop the slots that have had no task since the last call. Return whether there is garbage to collect."""
-        further = self._idle & self._names.keys()
-        spare = len(self._slots) - len(self._names) - self._baseline.tasks_at_once
-        others = [slot for slot in self._parked if slot in self._idle and slot not in further]
-        stopping = further.union(others[: max(0, spare)]).intersection(self._parked)
-        self._parked.sort(key=lambda slot: slot not in stopping)
+        idle = [slot for slot in self._parked if slot in self._idle]
+        further = [slot for slot in idle if slot in self._names]
+        general = [slot for slot in idle if slot not in self._names]
+        spare = max(0, self._count_general() - self._baseline.tasks_at_once)
+        stopping = {*further, *general[:spare]}
+        self._parked.sort(key=lambda slot: slot not in stopping)  # to the front, where ``_stop_parked`` takes them
         self._stop_parked(len(stopping))
+
         self._idle = set(self._parked)
         has_garbage = bool(stopping) or self._has_dropped_connections
         self._has_dropped_connections = False
@@ -73,7 +77,7 @@ class KeepingPool(SlotPool):
 
     def _finish(self, slot: SlotHandle, run: JobRun) -> bool:
         may_keep_connections = self._limits.keeps_connections or slot not in self._names
-        if run.connections and not may_keep_connections and any(map(_is_open, run.connections)):
+        if run.connections and not may_keep_connections and any(_is_open(each) for each in run.connections):
             self._has_dropped_connections = True
             discard_thread_locals()
         if self._limits.max_tasks and slot in self._slots:
@@ -85,15 +89,23 @@ class KeepingPool(SlotPool):
     def _find_parked(self, name: str) -> int | None:
         """Return the position of the most recently used slot that may serve this task name."""
         for index in reversed(range(len(self._parked))):
-            if self._names.get(self._parked[index], name) == name:
+            slot = self._parked[index]
+            if slot not in self._names or self._names[slot] == name:
                 return index
         return None
 
     def _spawn(self, run: JobRun) -> None:
         slot = self._runner.spawn(SlotPool.serve, self, run)
-        if len(self._slots) - len(self._names) >= self._baseline.tasks_at_once:
-            self._names[slot] = None if run.subject is None else run.subject.name
+        is_further = self._count_general() >= self._baseline.tasks_at_once
+        if is_further:
+            self._names[slot] = None  # a job that is no task has no name
+            if run.subject is not None:
+                self._names[slot] = run.subject.name
         self._slots.add(slot)
+
+    def _count_general(self) -> int:
+        """Return the number of slots that serve any task name."""
+        return len(self._slots) - len(self._names)
 
     def _remove(self, slot: SlotHandle) -> None:
         super()._remove(slot)
@@ -103,4 +115,6 @@ class KeepingPool(SlotPool):
 
 
 def _is_open(connection: Any) -> bool:
-    return not getattr(connection, "closed", False) and bool(getattr(connection, "open", True))  # psycopg, mysqlclient
+    if getattr(connection, "closed", False):  # psycopg
+        return False
+    return bool(getattr(connection, "open", True))  # mysqlclient

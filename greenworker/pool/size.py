@@ -61,9 +61,11 @@ class PoolSize:
         with self._lock:
             if self.span is None:
                 raise ResizeError("autoscaling is off: start the worker with --autoscale MAX,MIN, or use pool_grow")
-            span = SlotRange(
-                self.span.maximum if maximum is None else maximum, self.span.minimum if minimum is None else minimum
-            )
+            if maximum is None:
+                maximum = self.span.maximum
+            if minimum is None:
+                minimum = self.span.minimum
+            span = SlotRange(maximum, minimum)
             if not 1 <= span.minimum <= span.maximum <= MAX_SLOTS:
                 raise ResizeError(
                     f"expected 1 <= min <= max <= {MAX_SLOTS}, got max {span.maximum} and min {span.minimum}"
@@ -77,13 +79,13 @@ class PoolSize:
         with self._lock:
             if not self._pool.capabilities.resize:
                 raise ResizeError("this pool always has one slot: it runs tasks in the consumer loop")
-            step = slots if type(slots) is int and slots > 0 else 0  # remote control passes its input unchecked
-            wanted = self.wanted + direction * step
-            if not step or not 1 <= wanted <= MAX_SLOTS:
+            is_count = type(slots) is int and slots > 0  # remote control passes its input unchecked
+            if not is_count or not 1 <= self.wanted + direction * slots <= MAX_SLOTS:
                 raise ResizeError(
                     f"expected an integer that leaves from 1 to {MAX_SLOTS} slots, got {slots!r}; "
                     f"the pool has {self.wanted}"
                 )
+            wanted = self.wanted + direction * slots
             if self.span is not None:
                 self.span = SlotRange(max(self.span.maximum, wanted), min(self.span.minimum, wanted))
             self.wanted = wanted
@@ -91,7 +93,9 @@ class PoolSize:
             return wanted
 
     def _apply(self) -> None:
-        size = self.wanted if self.ceiling is None else min(self.wanted, self.ceiling)
+        size = self.wanted
+        if self.ceiling is not None:
+            size = min(size, self.ceiling)
         delta = size - self._pool.size
         if delta > 0:
             self._pool.grow(delta)

@@ -221,6 +221,7 @@ class SlotPool(Pool):
             if run is None:  # the slot was woken up to exit
                 return
             if self._begin(run, slot):
+                # No job may see the context variables of the last one. Not every kind of slot can replace its context.
                 if slot.reset_context():
                     self._run_job(run)
                 else:
@@ -263,14 +264,10 @@ class SlotPool(Pool):
         slot.run = None
         clean = slot.clean()  # always called: it also cancels timeouts that the job left running
         abandoned = slot in self._abandoned
-        stays = (
-            self._reuse
-            and not abandoned
-            and run.interrupted is None
-            and len(self._slots) <= self._size
-            and (self.is_open or bool(self._queue))
-            and clean
-        )
+        is_reusable = self._reuse and clean and run.interrupted is None
+        has_place = not abandoned and len(self._slots) <= self._size  # the pool may have shrunk
+        may_get_work = self.is_open or bool(self._queue)
+        stays = is_reusable and has_place and may_get_work
         if abandoned:
             self._abandoned.discard(slot)
         elif not stays:
@@ -298,7 +295,8 @@ class SlotPool(Pool):
             if not alive:
                 self._discard(slot)
                 return False
-            if slot.run is not None or slot not in self._slots:
+            was_stopped = slot not in self._slots  # ``serve`` then finds no job, and returns
+            if slot.run is not None or was_stopped:
                 return True
 
     def _discard(self, slot: SlotHandle) -> None:

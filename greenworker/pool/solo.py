@@ -73,7 +73,9 @@ class SoloPool(Pool):
         self._wake()
 
     def frame_of(self, run: JobRun) -> FrameType | None:
-        return sys._current_frames().get(self._thread) if run.state is RunState.RUNNING else None
+        if run.state is not RunState.RUNNING:
+            return None
+        return sys._current_frames().get(self._thread)
 
     def run_waiting(self) -> bool:
         if self._current is not None:  # called from within a job

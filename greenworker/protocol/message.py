@@ -413,8 +413,10 @@ def _read(  # noqa: PLR0912, PLR0915 - a helper would cost every message a call
         message.group = text(get("taskset"), "group")
     expires = get("expires")
     if expires is not None:
-        read_expires = point_in_time if protocol == 2 else expiry
-        message.expires = read_expires(expires, "expires")
+        if protocol == 2:
+            message.expires = point_in_time(expires, "expires")
+        else:
+            message.expires = expiry(expires, "expires")
     limits = get("timelimit")
     if limits is not None and limits != _NO_TIME_LIMIT:
         message.time_limit, message.soft_time_limit = time_limits(limits)
@@ -535,4 +537,6 @@ def _protocol_1_body(message: TaskMessage) -> dict[str, Any]:
 
 
 def _iso(when: datetime | None) -> str | None:
-    return None if when is None else when.isoformat()
+    if when is None:
+        return None
+    return when.isoformat()

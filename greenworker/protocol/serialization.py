@@ -11,7 +11,6 @@ import dataclasses
 import json
 from collections.abc import Callable, Collection, Mapping
 from enum import Enum
-from itertools import chain
 from typing import Any
 
 from kombu.exceptions import KombuError, SerializerNotInstalled
@@ -68,7 +67,8 @@ _ENCODINGS: Mapping[str, str] = {
 # kombu has no public way to ask which functions are registered. Without these names, assume that they are its own.
 _ENCODERS: Mapping[str, Any] = getattr(registry, "_encoders", {})
 _DECODERS: Mapping[str | None, Any] = getattr(registry, "_decoders", {})
-_STOCK_JSON_ENCODER, _STOCK_JSON_DECODER = kombu_json.dumps, kombu_json.loads
+_STOCK_JSON_ENCODER = kombu_json.dumps
+_STOCK_JSON_DECODER = kombu_json.loads
 
 
 def has_stock_json_encoder() -> bool:
@@ -96,12 +96,16 @@ def encode(value: Any, serializer: str) -> tuple[bytes, str, str]:
         _reraise_time_limit(exc)
         reason = bounded_text(str(exc.__cause__ or exc), 300)
         raise EncodeError(f"cannot be encoded as {serializer}: {reason}; the value is {preview(value)}") from exc
-    return body.encode() if isinstance(body, str) else bytes(body), content_type, content_encoding
+    if isinstance(body, str):
+        body = body.encode()
+    return bytes(body), content_type, content_encoding
 
 
 def _reraise_time_limit(exc: Exception) -> None:
     """Re-raise a soft time limit that interrupted a codec. kombu wraps it in an error of its own."""
-    cause = exc.args[0] if isinstance(exc, KombuError) and exc.args else exc
+    cause = exc
+    if isinstance(exc, KombuError) and exc.args:
+        cause = exc.args[0]
     if isinstance(cause, SoftTimeLimitExceeded):
         raise cause from None
 
@@ -117,16 +121,22 @@ def decode(
 
     Raise MalformedMessage if the body is invalid, its type is not accepted, or it is nested deeper than ``max_depth``.
     """
-    if content_type != JSON or not ("json" in accept or JSON in accept):
+    is_json = content_type == JSON
+    accepts_json = "json" in accept or JSON in accept
+    if not (is_json and accepts_json):  # nearly every message is spared this call
         check_accepted(content_type, accept)
-    encoding = _ENCODINGS.get(content_encoding or "utf-8") if isinstance(content_encoding, (str, type(None))) else None
+
+    encoding = None
+    if content_encoding is None or isinstance(content_encoding, str):  # a message may have anything here
+        encoding = _ENCODINGS.get(content_encoding or "utf-8")
     # Only JSON needs the encoding here. Other decoders take bytes, and a custom serializer may use any encoding.
-    if encoding is None and (content_type == JSON or not _DECODERS.get(content_type)):
+    if encoding is None and (is_json or not _DECODERS.get(content_type)):
         encoding = _lookup_encoding(content_encoding)
+
     if not body:
         raise MalformedMessage(f"body: expected {content_type}, got an empty body")
     try:
-        if content_type == JSON and _DECODERS.get(JSON, _STOCK_JSON_DECODER) is _STOCK_JSON_DECODER:
+        if is_json and _DECODERS.get(JSON, _STOCK_JSON_DECODER) is _STOCK_JSON_DECODER:
             return _decode_json(body, encoding or "utf-8", max_depth)
         value = _loads(body, content_type, content_encoding, accept=(content_type,))
     except MalformedMessage:
@@ -158,9 +168,17 @@ def serializer_names() -> list[str]:
 
 
 def _decode_json(body: bytes | str, encoding: str, max_depth: int) -> Any:
-    text = body if isinstance(body, str) else bytes(body).decode(encoding)
-    value = (_typed_json if _may_have_markers(text) else _json).decode(text)
-    if text.count("[") + text.count("{") > max_depth:
+    if isinstance(body, str):
+        text = body
+    else:
+        text = bytes(body).decode(encoding)
+    decoder = _json
+    if _may_have_markers(text):
+        decoder = _typed_json
+    value = decoder.decode(text)
+    # Counting brackets is far cheaper than walking the value, and with few of them it cannot be too deep.
+    brackets = text.count("[") + text.count("{")
+    if brackets > max_depth:
         check_depth(value, max_depth, is_tree=True)
     return value
 
@@ -175,21 +193,35 @@ def check_depth(value: Any, max_depth: int, *, is_tree: bool = False) -> None:
     Each container is visited only once, because YAML and pickle allow shared and circular references. JSON does not:
     pass ``is_tree`` to skip that bookkeeping.
     """
-    level = [value] if isinstance(value, _CONTAINERS) else []
+    level = []  # the containers at the current depth; recursion would overflow on the very values that this refuses
+    if isinstance(value, _CONTAINERS):
+        level.append(value)
     seen = {id(value)}
     for _ in range(max_depth):
-        children = chain.from_iterable(each.values() if isinstance(each, dict) else each for each in level)
-        level = [child for child in children if isinstance(child, _CONTAINERS)]
+        level = _containers_in(level)
         if not is_tree:
-            level = list({id(each): each for each in level if id(each) not in seen}.values())
-            seen.update(map(id, level))
+            unseen = {id(each): each for each in level if id(each) not in seen}
+            seen.update(unseen)
+            level = list(unseen.values())
         if not level:
             return
     raise MalformedMessage(f"body: expected at most {max_depth} levels of nesting ([worker] max_depth), got more")
 
 
+def _containers_in(containers: list[Any]) -> list[Any]:
+    children: list[Any] = []
+    for container in containers:
+        if isinstance(container, dict):
+            children += container.values()
+        else:
+            children += container
+    return [child for child in children if isinstance(child, _CONTAINERS)]
+
+
 def _lookup_encoding(content_encoding: Any) -> str:
-    encoding = _ENCODINGS.get(content_encoding.lower()) if isinstance(content_encoding, str) else None
+    encoding = None
+    if isinstance(content_encoding, str):
+        encoding = _ENCODINGS.get(content_encoding.lower())
     if encoding is None:
         raise MalformedMessage(
             f"content_encoding: expected one of {', '.join(sorted(_ENCODINGS))}, got {preview(content_encoding)}"

@@ -173,11 +173,7 @@ class WorkController:
         self.backend: Backend = get_backend(settings.worker.pool)
         self.capabilities = CAPABILITIES[settings.worker.pool]
         self.clock: Clock = SystemClock()
-        prefetched = math.ceil(settings.worker.slots.maximum * settings.worker.prefetch_multiplier)
-        self.ledger = Ledger(
-            unconfirmed_limit=max(MAX_LOST_ACKS, prefetched + settings.worker.deferred_limit),
-            unconfirmed_age=max(UNCONFIRMED_AGE, 3 * settings.broker.heartbeat),
-        )
+        self.ledger = _make_ledger(settings)
         self.consumer_steps = load_user_steps("consumer", (*settings.consumer.steps, *app.steps["consumer"]))
         self._announce = on_ready
         self._index = index
@@ -197,17 +193,15 @@ class WorkController:
         self._hangup = HangupAction.detect()
         # A supervisor translates TERM itself, because it also uses it to retire a worker.
         self.term_is_cold = family is None and term_means_quit()
-        self._guardian_signals, self._listener_signals = (
-            ShutdownSignals(self._hangup, term_is_cold=self.term_is_cold, quit_is_cold=quit_interrupts(settings))
-            for _ in range(2)
-        )
-        self.blueprint: Blueprint[WorkController] = Blueprint(
-            "Worker", steps, load_user_steps("worker", (*settings.worker.steps, *app.steps["worker"]))
-        )
+        # Each counts the signals for itself: see ``_grace_period``.
+        self._guardian_signals = self._make_shutdown_signals()
+        self._listener_signals = self._make_shutdown_signals()
+        user_steps = load_user_steps("worker", (*settings.worker.steps, *app.steps["worker"]))
+        self.blueprint: Blueprint[WorkController] = Blueprint("Worker", steps, user_steps)
         self.blocker = Blocker()
         self.report_now: Callable[[], None] = lambda: None  # reports to the supervisor, if there is one
-        http = settings.http
-        self.measures = None if http.listen is None else TaskMetrics(texts=http.token is not None)
+        self.measures = _make_metrics(settings)
+
         worker_init.send(self)
         self.baseline = baseline_of(settings)
         may_fork = make_fork_server is not None
@@ -216,6 +210,7 @@ class WorkController:
         if make_fork_server is not None and self.isolation.modes.has_children:
             self.isolation.server = make_fork_server(self)
         self._build()
+
         self.guardian = Guardian(self.backend, self._grace_period)
         self.shutdown = Shutdown(
             self.consumer,
@@ -229,15 +224,23 @@ class WorkController:
             on_request=shutting_down.set,
         )
 
+    def _make_shutdown_signals(self) -> ShutdownSignals:
+        quit_is_cold = quit_interrupts(self.settings)
+        return ShutdownSignals(self._hangup, term_is_cold=self.term_is_cold, quit_is_cold=quit_is_cold)
+
     @property
     def hub(self) -> Any:
         """kombu's event loop, or None if the worker has none: see worker/hub."""
-        return next((vars(step)["hub"] for step in self.blueprint.steps if step.name == "hub"), None)
+        for step in self.blueprint.steps:
+            if step.name == "hub":
+                return vars(step)["hub"]
+        return None
 
     @property
     def exits_if_hung(self) -> bool:
         """On Celery's green pools, a task that blocks the loop gets to finish, and so do all the others."""
-        return not (self.baseline.is_patched and self.settings.origin("guardian", "hang_after").is_default)
+        has_own_limit = not self.settings.origin("guardian", "hang_after").is_default
+        return has_own_limit or not self.baseline.is_patched
 
     def _build(self) -> None:
         """Create the steps, start the fork server, and prepare this process for tasks."""
@@ -259,8 +262,9 @@ class WorkController:
     def run(self) -> int:
         """Run until a signal stops the worker, and return the exit code. Raise BrokerError if the login is refused."""
         freeze_and_trim_memory()
-        hangup = () if self._hangup is HangupAction.IGNORED else (signal.SIGHUP,)
-        signals = (*SHUTDOWN_SIGNALS, *PAUSE_SIGNALS, *hangup)
+        signals = [*SHUTDOWN_SIGNALS, *PAUSE_SIGNALS]
+        if self._hangup is not HangupAction.IGNORED:
+            signals.append(signal.SIGHUP)
         listener = SignalListener(signals, self._handle_signal, self.guardian)
         with preemption(lambda: self.guardian.has_deadline, self.blocker), listener:
             exit_code = self.work()
@@ -270,7 +274,8 @@ class WorkController:
 
     def work(self) -> int:
         """Like ``run``, but in any thread and without signal handling: run until ``shutdown`` is requested."""
-        self.consumer.queues.quiet |= self._must_wait
+        if self._must_wait:
+            self.consumer.queues.quiet = True
         if not self.handover.is_standby:
             self._consume_when_allowed()
         self.blueprint.start(self)
@@ -340,8 +345,9 @@ class WorkController:
         if len(self.ledger):
             self._acks_expire_at = self.clock.monotonic() + self.settings.broker.lease_timeout
         source = self.consumer.source
+        may_owe_acks = self.clock.monotonic() < self._acks_expire_at
         return Report(
-            awaits_broker=source is not None and source.unavailable and self.clock.monotonic() < self._acks_expire_at,
+            awaits_broker=source is not None and source.unavailable and may_owe_acks,
             is_disconnected=source is None or source.unavailable,
             ready=self._was_ready and not self.shutdown.begun,
             ending=self.shutdown.begun and not self.restart_wanted,
@@ -367,8 +373,11 @@ class WorkController:
     def _stop(self) -> None:
         """Stop all steps, without waiting for tasks whose messages were requeued."""
         self._restarter.stop()
-        for announced in tuple(self._announcements):  # the guardian's deadline also ends this wait
-            announced.wait(None if self.shutdown.is_patient else EXIT_TIMEOUT)
+        for announced in tuple(self._announcements):
+            if self.shutdown.is_patient:
+                announced.wait()  # the guardian's deadline also ends this wait
+            else:
+                announced.wait(EXIT_TIMEOUT)
         if self.shutdown.requeued:
             self.blueprint.terminate(self)
             logger.warning("Stopped; %s", self.shutdown.summary())
@@ -390,7 +399,9 @@ class WorkController:
     def _exit_code(self) -> int:
         if self.shutdown.requeued or self._stalled:
             return EXIT_PUT_BACK
-        return EXIT_OK if self.shutdown.begun else EXIT_SOFTWARE
+        if self.shutdown.begun:
+            return EXIT_OK
+        return EXIT_SOFTWARE  # the consumer has ended, although nobody asked it to
 
     def _handle_signal(self, signum: signal.Signals) -> None:
         if signum is signal.SIGTSTP:
@@ -423,7 +434,9 @@ class WorkController:
         if is_echo or not worker_shutting_down.receivers:
             announced.set()
             return
-        exit_code = EXIT_PUT_BACK if mode is ShutdownMode.COLD or self._stalled else EXIT_OK
+        exit_code = EXIT_OK
+        if mode is ShutdownMode.COLD or self._stalled:
+            exit_code = EXIT_PUT_BACK
         fields = {"sig": signum.name, "how": mode.value.title(), "exitcode": exit_code}
 
         def announce() -> None:
@@ -442,11 +455,12 @@ class WorkController:
         if signum in PAUSE_SIGNALS:
             self.is_told_to_pause = signum is signal.SIGTSTP
         mode = self._guardian_signals.mode_for(signum)
+        if mode is None:
+            return None
         if mode is ShutdownMode.COLD and self._has_stopped:
             return EXIT_TIMEOUT
-        if mode is not None:
-            self.execution.excuse_death()
-        return None if mode is None else self.shutdown.start_deadline(mode)
+        self.execution.excuse_death()
+        return self.shutdown.start_deadline(mode)
 
     def on_ready(self, consumer: Consumer) -> None:
         """Handle the consumer starting to consume, for the first time or after a reconnect."""
@@ -529,6 +543,21 @@ class WorkController:
     def call_soon(self, call: Callable[[], None]) -> None:
         """Schedule ``call`` in the consumer loop."""
         self.consumer.call_soon(call)
+
+
+def _make_ledger(settings: Settings) -> Ledger:
+    # A lost connection may take with it the acks of all the messages that the worker can hold.
+    prefetched = math.ceil(settings.worker.slots.maximum * settings.worker.prefetch_multiplier)
+    return Ledger(
+        unconfirmed_limit=max(MAX_LOST_ACKS, prefetched + settings.worker.deferred_limit),
+        unconfirmed_age=max(UNCONFIRMED_AGE, 3 * settings.broker.heartbeat),
+    )
+
+
+def _make_metrics(settings: Settings) -> TaskMetrics | None:
+    if settings.http.listen is None:
+        return None  # nobody could read them
+    return TaskMetrics(texts=settings.http.token is not None)
 
 
 def freeze_and_trim_memory() -> None:

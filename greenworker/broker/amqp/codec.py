@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
-from itertools import chain
 from typing import Any
 
 from amqp import FrameSyntaxError, Message, serialization
@@ -34,10 +33,21 @@ _F64 = struct.Struct(">d").unpack_from
 
 _BASIC_CLASS = 60
 _LONG_STRING, _VOID, _INT32, _INT64, _DOUBLE, _BOOLEAN, _TABLE, _ARRAY = b"SVIldtFA"
-_MAX_TEXTS, _MAX_TEXT_BYTES = 1000, 64  # longer strings rarely repeat
+_MAX_TEXTS = 1000
+_MAX_TEXT_BYTES = 64  # longer strings rarely repeat
+
+# The flags that say which properties a message has
+_CONTENT_TYPE = 0x8000
+_CONTENT_ENCODING = 0x4000
+_HEADERS = 0x2000
+_DELIVERY_MODE = 0x1000
+_PRIORITY = 0x0800
+_TIMESTAMP = 0x0040
+_ANY_OF_LAST = 0x003C  # see SHORT_STRINGS_LAST
+_MORE_FLAGS = 0x0001
 
 # The short-string properties and their flags, in wire order: before, between and after the other properties.
-SHORT_STRINGS_FIRST = ((0x8000, "content_type"), (0x4000, "content_encoding"))
+SHORT_STRINGS_FIRST = ((_CONTENT_TYPE, "content_type"), (_CONTENT_ENCODING, "content_encoding"))
 SHORT_STRINGS_MIDDLE = (
     (0x0400, "correlation_id"),
     (0x0200, "reply_to"),
@@ -52,9 +62,11 @@ _PACK_U32 = struct.Struct(">I").pack
 _PACK_U64 = struct.Struct(">Q").pack
 _PACK_LONG_STRING = struct.Struct(">cI").pack
 _PACK_INT32 = struct.Struct(">ci").pack
-_METHOD, _HEADER, _BODY = 1, 2, 3
+_METHOD = 1  # a frame type, like the next two
+_HEADER = 2
+_BODY = 3
 _BASIC_PUBLISH = b"\0\x3c\0\x28\0\0"  # class, method, reserved field
-_MANDATORY = 1
+_PERSISTENT = 2  # a delivery mode
 _FRAME_END = b"\xce"
 _FRAME_OVERHEAD = 8
 _MAX_INT32 = 2**31 - 1
@@ -83,33 +95,34 @@ class PropertyDecoder:
         for hundreds of nested tables.
         """
         flags = _U16(data, 0)[0]
-        if flags & 1:  # a second flags word; no client sends one, so this is left to py-amqp
+        if flags & _MORE_FLAGS:  # a second flags word; no client sends one, so this is left to py-amqp
             return _read_stock(data)
         properties: dict[str, Any] = {}
         at = self._short_strings(data, 2, flags, SHORT_STRINGS_FIRST, properties)
-        if flags & 0x2000:
+        if flags & _HEADERS:
             try:
                 properties["application_headers"], at = self._table(data, at)
             except _RareTypeError:
                 return _read_stock(data)
-        if flags & 0x1000:
+        if flags & _DELIVERY_MODE:
             properties["delivery_mode"] = data[at]
             at += 1
-        if flags & 0x0800:
+        if flags & _PRIORITY:
             properties["priority"] = data[at]
             at += 1
         at = self._short_strings(data, at, flags, SHORT_STRINGS_MIDDLE, properties)
-        if flags & 0x0040:
+        if flags & _TIMESTAMP:
             properties["timestamp"] = _U64(data, at)[0]
             at += 8
-        if flags & 0x003C:
+        if flags & _ANY_OF_LAST:
             self._short_strings(data, at, flags, SHORT_STRINGS_LAST, properties)
         return properties
 
     def _table(self, data: bytes, at: int) -> tuple[dict[str, Any], int]:
         at += 4
         end = at + _U32(data, at - 4)[0]
-        names, texts = self._names, self._texts
+        names = self._names
+        texts = self._texts
         table: dict[str, Any] = {}
         while at < end:
             value_at = at + 1 + data[at]
@@ -225,30 +238,31 @@ class FrameEncoder:
         Raise EncodeError for a name longer than 255 bytes, a header that AMQP cannot represent, or headers that exceed
         one frame, which would make the broker close the connection.
         """
-        body, encoding = envelope.body, envelope.content_encoding
+        body = envelope.body
+        encoding = envelope.content_encoding
         if isinstance(body, str):
             encoding = encoding or "utf-8"
             body = body.encode(encoding)
         max_payload = self._max_payload
         header = self._header(envelope, encoding, len(body))
-        frames = [
-            self._method_frames.get((exchange, routing_key, mandatory))
-            or self._new_method_frame(exchange, routing_key, mandatory),
-            *self._frame(_HEADER, header),
-        ]
+        method = self._method_frames.get((exchange, routing_key, mandatory))
+        if method is None:
+            method = self._new_method_frame(exchange, routing_key, mandatory)
+        frames = [method, *self._frame(_HEADER, header)]
         if body and len(header) + len(body) <= max_payload:  # the common case; 0.1 us faster than the code below
             frames += self._frame(_BODY, body)
             return b"".join(frames)
         if len(header) > max_payload:
             raise EncodeError(f"expected headers of at most {max_payload} bytes in total, got {len(header)}")
-        rest = (self._frame(_BODY, body[at : at + max_payload]) for at in range(0, len(body), max_payload))
-        return b"".join(chain(frames, chain.from_iterable(rest)))
+        for at in range(0, len(body), max_payload):
+            frames += self._frame(_BODY, body[at : at + max_payload])
+        return b"".join(frames)
 
     def _frame(self, kind: int, payload: bytes) -> tuple[bytes, bytes, bytes]:
         return _FRAME(kind, self._channel_id, len(payload)), payload, _FRAME_END
 
     def _new_method_frame(self, exchange: str, routing_key: str, mandatory: bool) -> bytes:
-        bits = bytes([_MANDATORY if mandatory else 0])
+        bits = bytes([mandatory])  # it is the lowest bit, and we set no other
         method = _BASIC_PUBLISH + _short_string(exchange) + _short_string(routing_key) + bits
         frame = b"".join(self._frame(_METHOD, method))
         if len(self._method_frames) < _MAX_CACHED:
@@ -257,37 +271,42 @@ class FrameEncoder:
 
     def _header(self, envelope: Envelope, encoding: str | None, body_bytes: int) -> bytes:
         get = envelope.properties.get
-        flags, parts = 0x2000, [b""]  # the first part contains the flags, so it is filled in last
+        flags = _HEADERS
+        parts = [b""]  # the first part contains the flags, so it is filled in last
         if envelope.content_type is not None:
-            flags |= 0x8000
+            flags |= _CONTENT_TYPE
             parts.append(_short_string(envelope.content_type))
         if encoding is not None:
-            flags |= 0x4000
+            flags |= _CONTENT_ENCODING
             parts.append(_short_string(encoding))
         parts.append(self._table(envelope.headers))
-        delivery_mode, priority, timestamp = get("delivery_mode", 2), get("priority"), get("timestamp")
+        delivery_mode = get("delivery_mode", _PERSISTENT)
         if delivery_mode is not None:
-            flags |= 0x1000
+            flags |= _DELIVERY_MODE
             parts.append(bytes([delivery_mode]))
+        priority = get("priority")
         if priority is not None:
-            flags |= 0x0800
+            flags |= _PRIORITY
             parts.append(bytes([priority]))
         for bit, name in SHORT_STRINGS_MIDDLE:
-            if (text := get(name)) is not None:
+            text = get(name)
+            if text is not None:
                 flags |= bit
                 parts.append(_short_string(text))
+        timestamp = get("timestamp")
         if timestamp is not None:
-            flags |= 0x0040
+            flags |= _TIMESTAMP
             parts.append(_PACK_U64(timestamp))
         for bit, name in SHORT_STRINGS_LAST:
-            if (text := get(name)) is not None:
+            text = get(name)
+            if text is not None:
                 flags |= bit
                 parts.append(_short_string(text))
         parts[0] = _CONTENT(_BASIC_CLASS, 0, body_bytes, flags)
         return b"".join(parts)
 
     def _table(self, table: Mapping[str, Any]) -> bytes:
-        parts = [b""]
+        parts = [b""]  # the first is the table's length, which is known last
         for name, value in table.items():
             parts.append(self._names.get(name) or self._new_name(name))
             try:

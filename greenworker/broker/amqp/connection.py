@@ -387,8 +387,9 @@ class AmqpConnection(pyamqp.Connection):
         sock = transport.sock
         if sock is None:  # another thread is in ``collect``
             raise ConnectionResetError("the connection was shut down")
-        # After a shutdown, a TLS socket's ``recv`` would return encrypted bytes.
-        read = sock.recv if self._decrypted is None else sock.read
+        read = sock.recv
+        if self._decrypted is not None:
+            read = sock.read  # after a shutdown, a TLS socket's ``recv`` would return encrypted bytes
         try:
             chunk = read(CHUNK_BYTES)
         except TimeoutError as exc:

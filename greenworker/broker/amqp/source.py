@@ -148,7 +148,9 @@ class AmqpSource(Source):
         receiver.stop()  # first, because the connection may be lost below
         # The worker is shutting down: from here on, treat a slower broker as lost.
         is_idle = not self.unsettled and time.monotonic() - self._settled_at > STOP_TIMEOUT
-        timeout = IDLE_STOP_TIMEOUT if is_idle else STOP_TIMEOUT
+        timeout = STOP_TIMEOUT
+        if is_idle:
+            timeout = IDLE_STOP_TIMEOUT
         self.connection.reply_timeout = min(self.connection.reply_timeout, timeout)
         with self._detect_loss():
             self._consumption.cancel_all()

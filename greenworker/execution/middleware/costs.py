@@ -52,7 +52,9 @@ class NameCosts:
         weight = math.exp((self._sampled_at - now) / SAMPLE_MEMORY)
         sample = {key: weight * value for key, value in self._sample.items()}
         for part, value in parts.items():
-            key = host_key(self.totals, part) if part.startswith(HOST) else part
+            key = part
+            if part.startswith(HOST):
+                key = host_key(self.totals, part)  # which bounds the number of hosts
             self.totals[key] += value
             sample[key] = sample.get(key, 0.0) + value
         self._sample = sample
@@ -92,7 +94,9 @@ class TaskCosts(Middleware):
             self._switch_timer.stop()
 
     def uses_hook(self, hook: Hook) -> bool:
-        return super().uses_hook(hook) and (hook is not Middleware.before_run or self._switch_timer is not None)
+        if hook is Middleware.before_run and self._switch_timer is None:
+            return False  # there is no stopwatch to start
+        return super().uses_hook(hook)
 
     def before_run(self, request: Request) -> None:
         # A child times its own runs, and a run whose calls are not observed would seem to make none.
@@ -114,8 +118,10 @@ class TaskCosts(Middleware):
             costs[_COUNTED[kind]] += 1
         has_not_run = kind is Failed and type(request.stopping) is Failed  # as one that was lost in a crash
         if not has_not_run:
-            costs[RUN_KEYS[bisect_left(BOUNDS, request.runtime)]] += 1
-            costs[WAIT_KEYS[bisect_left(BOUNDS, wait_of(request))]] += 1
+            run_bucket = bisect_left(BOUNDS, request.runtime)
+            costs[RUN_KEYS[run_bucket]] += 1
+            wait_bucket = bisect_left(BOUNDS, wait_of(request))
+            costs[WAIT_KEYS[wait_bucket]] += 1
             costs["seconds"] += request.runtime
             if request.breakdown is not None:
                 of_name.add_timed(parts_of(request, request.breakdown), request.runtime)
@@ -123,7 +129,9 @@ class TaskCosts(Middleware):
                 of_name.untimed_seconds += request.runtime
                 if of_name.untimed_seconds > MIN_ESTIMATE:
                     of_name.estimate_untimed()
-            if request.queries or (request.breakdown is not None and "database" in costs):
+            # Adding 0 creates the key, which tells a name without queries from one whose queries are not counted.
+            are_queries_counted = request.breakdown is not None and "database" in costs
+            if request.queries or are_queries_counted:
                 costs["queries"] += request.queries
         if type(request.message.sent_at) is int:
             costs["stamped"] += 1
@@ -141,14 +149,20 @@ class TaskCosts(Middleware):
 
     def report(self, *, recent: bool) -> dict[str, Any]:
         """Return the costs of about the last minute, or else of all runs, and the seconds that they cover."""
-        since, before = self._snapshots[0] if recent else (self._started_at, {})
+        since = self._started_at
+        before: CostsByName = {}
+        if recent:
+            since, before = self._snapshots[0]
         return {"seconds": time.monotonic() - since, "tasks": costs_since(self.totals(), before)}
 
     def _take_snapshot(self) -> None:
         self._timer.call_later(SNAPSHOT_INTERVAL, self._take_snapshot)
-        last = self._snapshots[-1][1]
+        _, last = self._snapshots[-1]
+        totals = dict(self.totals())
         # Most task names have not run since the last snapshot, and share their copy with it.
-        totals = {name: last[name] if costs == last.get(name) else costs for name, costs in self.totals().items()}
+        for name, costs in last.items():
+            if totals.get(name) == costs:
+                totals[name] = costs
         self._snapshots.append((time.monotonic(), totals))
 
 
@@ -161,7 +175,8 @@ class NewCosts:
 
     def take(self) -> CostsByName:
         """Return what has been added since the last call."""
-        before, self._seen = self._seen, self._costs.totals()
+        before = self._seen
+        self._seen = self._costs.totals()
         return costs_since(self._seen, before)
 
 
@@ -178,12 +193,16 @@ def wait_of(request: Request) -> float:
     started_at = time.time() - request.runtime
     if MILLISECONDS_HEADER in message.headers and wait_error_of(message) == 0:
         waited = max(waited, started_at - message.headers[MILLISECONDS_HEADER] / 1_000)
-    elif type(message.sent_at) is int and started_at - waited > message.sent_at + 1 > 1:
-        waited = started_at - message.sent_at - 1  # a timestamp is rounded down to whole seconds
-    if is_parked and (since := parked_since(request.delivery.envelope)) is not None:
-        waited = max(waited, started_at - since)
-    if message.eta is not None:
-        waited = min(waited, max(0.0, started_at - message.eta.timestamp()))
+    elif type(message.sent_at) is int and message.sent_at > 0:
+        sent_by = message.sent_at + 1  # a timestamp is rounded down to whole seconds
+        waited = max(waited, started_at - sent_by)
+    if is_parked:
+        since = parked_since(request.delivery.envelope)
+        if since is not None:
+            waited = max(waited, started_at - since)
+    if message.eta is not None:  # the time before it was due is no wait
+        overdue = max(0.0, started_at - message.eta.timestamp())
+        waited = min(waited, overdue)
     return waited
 
 
@@ -192,13 +211,18 @@ def wait_error_of(message: TaskMessage) -> int | None:
     if type(message.sent_at) is not int:
         return None
     milliseconds = message.headers.get(MILLISECONDS_HEADER)  # a retry may have copied an old one
-    return 0 if type(milliseconds) is int and milliseconds // 1_000 == message.sent_at else 1
+    is_exact = type(milliseconds) is int and milliseconds // 1_000 == message.sent_at
+    if is_exact:
+        return 0
+    return 1
 
 
 def parts_of(request: Request, breakdown: Breakdown) -> dict[str, float]:
     """Return the seconds of the parts and hosts that are known of a timed run."""
     cpu, loop, connection, database, hosts, core = breakdown
-    calls = sum(hosts.values()) if hosts else 0.0
+    calls = 0.0
+    if hosts:
+        calls = sum(hosts.values())
     parts = {"connection": connection}
     shares_a_thread = request.task.runs_on_asyncio and request.child is None  # with the other coroutines
     if not shares_a_thread:
@@ -208,7 +232,8 @@ def parts_of(request: Request, breakdown: Breakdown) -> dict[str, float]:
         measured = cpu + loop + connection + database + calls
         parts["core"] = max(0.0, min(core, request.runtime - measured))
     states = registry.states
-    if request.queries or states.get("django_queries") is ACTIVE or states.get("sqlalchemy_queries") is ACTIVE:
+    are_queries_counted = states.get("django_queries") is ACTIVE or states.get("sqlalchemy_queries") is ACTIVE
+    if request.queries or are_queries_counted:
         parts["database"] = database
     if registry.is_observing:
         parts["calls"] = calls

@@ -89,9 +89,8 @@ class Dispatcher:
         self.started: Mapping[str, int] = executor.started
         self.released: OrderedDict[Identity, bool] = OrderedDict()
         self.release_count = 0  # in total
-        self.can_search = (
-            False  # whether the worker finds the tasks behind a backlog: see execution/scheduling/look_ahead
-        )
+        # Whether the worker finds the tasks behind a backlog: see execution/scheduling/look_ahead
+        self.can_search = False
         self.nameless: set[str] = set()  # the task names that have come in protocol 1, where a search cannot see them
         self.rate_parking = rate_parking
         self._pool = pool
@@ -149,9 +148,11 @@ class Dispatcher:
         message = request.message
         if message.protocol == 1:
             self.nameless.add(message.task)
-        revocations = self._revocations
-        has_revocations = revocations.by_id or revocations.by_stamp
-        if has_revocations and (revoked := revocations.outcome_for(message, request.delivery)):
+
+        revoked = None
+        if self._revocations.by_id or self._revocations.by_stamp:  # usually there are none, which saves the call
+            revoked = self._revocations.outcome_for(message, request.delivery)
+        if revoked:
             request.stopping = revoked
         elif message.expires is not None or message.eta is not None:
             now = self._clock.utcnow()
@@ -160,9 +161,10 @@ class Dispatcher:
             elif message.eta is not None and message.eta > now:
                 self._defer(request, (message.eta - now).total_seconds())
                 return
+
         request.move(Move.SUBMIT)
         if self._park_for_turn is not None and self._park_for_turn(request):
-            return
+            return  # it waits for its key's turn on the broker
         if self._has_side_queue(message.task):
             assert self.rate_parking is not None
             self.rate_parking.add(request)
@@ -223,7 +225,9 @@ class Dispatcher:
 
     def republish_last(self, task: str, queue: str, count: int) -> None:
         """Like ``release``, for a broker that cannot do that: move the messages to the end of their queue."""
-        requests = self._scheduler.remove_last(task, queue, count) if self._can_move_to(queue) else []
+        if not self._can_move_to(queue):
+            return
+        requests = self._scheduler.remove_last(task, queue, count)
         if not requests:
             return
         logger.warning(
@@ -319,11 +323,12 @@ class Dispatcher:
             if self._can_move_to(request.delivery.queue):
                 self._park(request, delay)
                 return
-            delay = min(delay, PARK_RETRY_DELAY)
+            delay = min(delay, PARK_RETRY_DELAY)  # the broker refuses for now, so try to park it again then
         request.move(Move.DEFER)
         self._not_due += 1
         self._free_bytes -= request.delivery.size
         on_due = functools.partial(self._on_due, request)
+        # The timer only passes the call on, because only the loop may admit a request.
         request.timer = self._timer.call_later(delay, functools.partial(self._call_soon, on_due))
 
     def _end_deferral(self, request: Request) -> None:
@@ -352,7 +357,9 @@ class Dispatcher:
         by_rate: Counter[int] = Counter()  # several names may share one
         for (task, _), count in counts.items():
             by_rate[id(rates.get(task))] += count
-        for task, queue in sorted(counts, key=counts.__getitem__, reverse=True):
+
+        longest_first = sorted(counts, key=lambda key: counts[key], reverse=True)
+        for task, queue in longest_first:
             rate = rates.get(task)
             if rate is None:  # it has just been lifted
                 continue
@@ -375,7 +382,8 @@ class Dispatcher:
                 self._park(request, delay)
 
     def _park(self, request: Request, delay: float) -> None:
-        received_at = self._clock.utcnow().timestamp() - (self._clock.monotonic() - request.received_at)
+        age = self._clock.monotonic() - request.received_at
+        received_at = self._clock.utcnow().timestamp() - age
         envelope = mark_waiting(request.moved(), received_at)  # so that a revoke covers it even after it has expired
         outgoing = self._to_own_queue(request, envelope, max(delay, MIN_PARK_DELAY))
         self._move(request, outgoing)
@@ -403,7 +411,8 @@ class Dispatcher:
             if self._revocations.covers(request.message, request.delivery):
                 self._on_due(request)
         self._scheduler.skip_stopped()
-        self._search_at = self._clock.monotonic() + min(SEARCH_DELAY * len(self._ledger), MAX_SEARCH_DELAY)
+        delay = min(SEARCH_DELAY * len(self._ledger), MAX_SEARCH_DELAY)
+        self._search_at = self._clock.monotonic() + delay
 
     # --- from anywhere ------------------------------------------------------------------------------------------
 
@@ -430,7 +439,9 @@ class Dispatcher:
 
     def terminate(self, ids: Collection[str], stamps: Collection[str] = (), *, signal: Signals | None = None) -> int:
         """See RunningTasks.terminate. As in prefork, SIGUSR1 raises SoftTimeLimitExceeded in the tasks instead."""
-        error = self._soft_limit_error if signal is Signals.SIGUSR1 else None
+        error = None
+        if signal is Signals.SIGUSR1:
+            error = self._soft_limit_error
         return self._running.terminate(ids, stamps, error, signum=signal)
 
     def terminate_all(self, pattern: str, *, requeue: bool) -> int:

@@ -128,8 +128,11 @@ class LoopPacer(Pacer):
             self._busy_checks = 0
         else:
             # A task that yields but never waits keeps the loop busy. Others may start while it is responsive.
-            change = 1 if lateness < CHECK_INTERVAL else -LATE_PENALTY
-            self._busy_checks = min(max(0, self._busy_checks + change), BUSY_CHECKS + MAX_DOUBLINGS)
+            is_responsive = lateness < CHECK_INTERVAL
+            if is_responsive:
+                self._busy_checks = min(self._busy_checks + 1, BUSY_CHECKS + MAX_DOUBLINGS)
+            else:
+                self._busy_checks = max(self._busy_checks - LATE_PENALTY, 0)
             doublings = max(0, self._busy_checks - BUSY_CHECKS)
             self._start_batch(2**doublings)
         self._was_idle = False

@@ -33,8 +33,10 @@ class QueueOrder:
     def rank(self, lane: Lane, next_turns: Mapping[str, float]) -> tuple[float, ...]:
         """Return a key that sorts the next lane first. For ``next_turns``, see WaitingQueue."""
         queue, priority = lane
-        overall_priority = priority if self.across_queues else 0
-        position = len(self.strict)
+        overall_priority = 0
+        if self.across_queues:
+            overall_priority = priority
+        position = len(self.strict)  # after all the queues that have a place in the order
         if queue in self.strict:
             position = list(self.strict).index(queue)
         return overall_priority, position, next_turns.get(queue, 0), priority
@@ -55,7 +57,9 @@ class WaitingQueue:
     def __init__(self, order: QueueOrder) -> None:
         self.length = 0
         self._order = order
-        self._priority_sign = 1 if order.lowest_first else -1
+        self._priority_sign = -1  # the lowest of the lanes' priorities comes first
+        if order.lowest_first:
+            self._priority_sign = 1
         self._lanes: dict[Lane, dict[TaskStats, Line]] = {}
         # Stride scheduling: each start puts its queue's next turn off by 1 / weight, in a time that counts only turns.
         self._next_turns: dict[str, float] = {}  # by queue
@@ -74,10 +78,15 @@ class WaitingQueue:
             self._last_number += 1
             request.number = self._last_number
             comes_with_permit = delivery.side_queue and not is_rate_queue(delivery.side_queue)
-            # Any number of heads may follow each other, and would keep all other tasks waiting.
-            if is_first or (comes_with_permit and not is_ordered_queue(delivery.side_queue)):
+            # Not the head of an ordered key: any number of those may follow each other, and keep all others waiting.
+            may_skip_line = comes_with_permit and not is_ordered_queue(delivery.side_queue)
+            if is_first or may_skip_line:
                 request.number += FRONT_OFFSET
-        lane = self.lane_of(request) if request.message.priority else (delivery.queue, 0)  # usually saves a call
+
+        if request.message.priority:
+            lane = self.lane_of(request)
+        else:
+            lane = (delivery.queue, 0)  # the same, without the cost of a call
         try:
             line = self._lanes[lane][stats]
         except KeyError:
@@ -85,6 +94,7 @@ class WaitingQueue:
             self._lanes.setdefault(lane, {})[stats] = line
             line.lane = lane
             line.stats = stats
+
         if line and request.number < line[-1].number:
             bisect.insort(line, request, key=lambda each: each.number)
         else:
@@ -104,7 +114,7 @@ class WaitingQueue:
         """Remove a request, which must be in one of the lines."""
         line: Line = request.line
         request.line = None
-        if line[0] is request:
+        if line[0] is request:  # the two ends are the usual cases, and ``remove`` would search the whole line
             line.popleft()
         elif line[-1] is request:
             line.pop()
@@ -122,7 +132,7 @@ class WaitingQueue:
         """Yield the most urgent request, again and again. If the caller leaves it there, skip the rest of its line."""
         heaps: dict[Lane, list[tuple[int, Line]]] = {}
         for lane, lines in self._lanes.items():
-            heaps[lane] = sorted([(line[0].number, line) for line in lines.values()])
+            heaps[lane] = sorted([(line[0].number, line) for line in lines.values()])  # a sorted list is a heap
         while heaps:
             if len(heaps) > 1:
                 lane = min(heaps, key=self._rank)
@@ -130,7 +140,7 @@ class WaitingQueue:
                 lane = next(iter(heaps))
             heap = heaps[lane]
             is_only_line = len(heaps) == len(heap) == 1
-            line = heap[0][1]
+            _, line = heap[0]
             request = line[0]
             yield request
             if request.line is None:  # the caller has removed it, so its queue has had a turn
@@ -138,7 +148,9 @@ class WaitingQueue:
             while is_only_line and line and request.line is None:  # the usual case, without the cost of choosing
                 request = line[0]
                 yield request
-            if line and request.line is None:
+
+            line_goes_on = line and request.line is None  # it is neither empty nor held up by its first request
+            if line_goes_on:
                 heapq.heapreplace(heap, (line[0].number, line))
             elif len(heap) > 1:
                 heapq.heappop(heap)

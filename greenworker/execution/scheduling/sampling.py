@@ -37,15 +37,20 @@ class CallSampler:
     def weigh(self, now: float) -> int:
         """Return for how many runs the one that starts now stands, or 0 if it is not observed."""
         if now >= self._second_ends_at:
-            self._before = self._started if now < self._second_ends_at + 1 else 0
+            self._before = self._started
+            if now >= self._second_ends_at + 1:  # a whole second has passed without a run
+                self._before = 0
             self._started = 0
             self._second_ends_at = now + 1
         self._started += 1
-        rate = max(self._started, self._before)
+        rate = max(self._started, self._before)  # or the first runs of each second would all be observed
         if rate <= QUIET_RATE or now < self.watches_calls_until:
             return 1
         weight = (rate - 1) // SAMPLED_RATE + 1
-        return weight if _random() * weight < 1 else 0
+        is_chosen = _random() * weight < 1
+        if is_chosen:
+            return weight
+        return 0
 
     def on_failed_call(self, now: float) -> None:
         self.watches_calls_until = now + WATCH_AFTER_FAILURE

@@ -119,9 +119,11 @@ class Scheduler:
             stats.received += 1
             stats.queue = request.delivery.queue
             if request.stopping is not None:
-                stats = self._skipped
+                stats = self._skipped  # so that it does not wait behind the held tasks of its name
             self._queue.add(request, stats, is_first)
             self._pool.pending += 1
+
+            # In a burst, only the first request pays for waking the pacer.
             is_awake = self._is_checking and self._pacer.is_watching
             must_wait_for_slot = self._late_check is not None and self._pool.free_slots <= 0
             if not (is_awake or must_wait_for_slot):
@@ -251,13 +253,14 @@ class Scheduler:
             now = self._now()
             rows: dict[tuple[str, str], Backlog] = {}
             for line in self._queue.lines():
-                if line.stats is not self._skipped:
-                    row = _backlog(line.stats, line.lane[0], now)
-                    key = (row.task, row.queue)
-                    if key not in rows:
-                        rows[key] = row._replace(waited=now - line[0].received_at)
-                    waiting = rows[key].waiting + len(line)
-                    rows[key] = rows[key]._replace(waiting=waiting, size=line[-1].delivery.size)
+                if line.stats is self._skipped:
+                    continue
+                queue, _ = line.lane
+                key = (line.stats.name, queue)
+                row = rows.get(key)  # a name has a line for each priority
+                if row is None:
+                    row = _backlog(line.stats, queue, now)._replace(waited=now - line[0].received_at)
+                rows[key] = row._replace(waiting=row.waiting + len(line), size=line[-1].delivery.size)
             others = [_backlog(each, each.queue, now) for each in self.statistics.by_name.values() if not each.waiting]
             return [*rows.values(), *others]
 
@@ -289,10 +292,13 @@ class Scheduler:
                 self._start_answered(batch)
             self._start_most_urgent(batch, count)
             self._pacer.end(was_idle=count is None, has_more=bool(self._queue.length or self._answered))
-            if self._late_check is not None and self._pool.free_slots > 0:
+
+            if self._late_check is not None and self._pool.free_slots > 0:  # the reason to put it off is gone
                 self._late_check.cancel()
                 self._check_later()
-            if batch.retry_at < min(self._retry_at, batch.now + CHECK_INTERVAL):
+            # A gate that opens before the next check gets a timer of its own, or a high rate could not be reached.
+            next_batch_at = min(self._retry_at, batch.now + CHECK_INTERVAL)
+            if batch.retry_at < next_batch_at:
                 self._retry_at = batch.retry_at
                 self._timer.call_at(batch.retry_at, self._retry)
 
@@ -338,8 +344,9 @@ class Scheduler:
                 answer = gate.acquire(request, stats, batch)
                 if answer is not None:
                     return self._hold(request, stats, answer, batch.now)
-            for gate in gates:
+            for gate in gates:  # only now, since a later gate might have objected
                 gate.on_start(request, stats, batch)
+
         self._queue.remove(request)
         self._pool.pending -= 1
         run = TaskRun(self._pool, self._perform, request, self._end_run)
@@ -361,13 +368,18 @@ class Scheduler:
         return gates
 
     def _hold(self, request: Request, stats: TaskStats, answer: Wait | Suspend | Divert, now: float) -> bool:
-        if isinstance(answer, Wait):
+        """Act on a gate's objection. Return whether the request keeps a claim to a slot."""
+        if isinstance(answer, Wait):  # it stays in its line
             if answer is not LOOP:
                 stats.note_wait(answer, now)
             for gate in self._gates:
                 gate.on_wait(request)
             return False
-        wait = answer.wait if isinstance(answer, Suspend) else LOOP
+
+        # It leaves its line, so that the later ones can pass.
+        wait = LOOP
+        if isinstance(answer, Suspend):
+            wait = answer.wait
         self._suspended[request] = Suspension(wait, stats, now)
         if wait is RATE:
             self.waiting_for_starts += 1
@@ -406,10 +418,17 @@ class Scheduler:
 
     def _check_later(self) -> None:
         can_wait = self._pacer.starts_at_once and self._pool.free_slots <= 0
-        checks = FULL_POOL_CHECKS if can_wait else 1
-        due = self._check_due = self._now() + checks * CHECK_INTERVAL
-        entry = self._timer.call_at(due, functools.partial(self._check, due, checks))
-        self._late_check = entry if can_wait else None
+        if can_wait:
+            self._late_check = self._schedule_check(FULL_POOL_CHECKS)
+        else:
+            self._schedule_check(1)
+            self._late_check = None
+
+    def _schedule_check(self, checks: int) -> TimerEntry:
+        """Schedule one call that stands for that many checks."""
+        due = self._now() + checks * CHECK_INTERVAL
+        self._check_due = due
+        return self._timer.call_at(due, functools.partial(self._check, due, checks))
 
     def _check(self, due: float, checks: int) -> None:
         with self._lock:

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from greenworker.bootsteps import Blueprint, ConsumerStep, StartStopStep, Step
-from greenworker.bootsteps.blueprint import StepError
 from greenworker.bootsteps.order import load_user_steps, order_steps
+from greenworker.bootsteps.step_error import StepError
 from greenworker.errors import EXIT_CONFIG, EXIT_SOFTWARE, EXIT_UNAVAILABLE, BrokerError, SettingsError
 from tests.support.bootsteps.blueprints import Extra, Journal, One, Recording, Three, Two, blueprint_of
 

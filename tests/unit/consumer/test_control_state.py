@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from greenworker.consumer.consumer import MAX_COMMANDS, ControlState
+from greenworker.consumer.control_state import MAX_COMMANDS, ControlState
 from greenworker.errors import GreenworkerError
 from greenworker.execution.state_table import StateTable
 from greenworker.protocol.control_state import PersistedCommand, latest_commands, to_persisted
