@@ -12,6 +12,7 @@ from typing import Any
 from greenworker.app.remote.stored_history import HistoryReader
 from greenworker.app.services import history_store
 from greenworker.app.task_keys import text_of_value
+from greenworker.protocol.attempts import latest_first
 from greenworker.protocol.history import Entry, Query
 from greenworker.protocol.results import FAILURE, IGNORED, PENDING, REJECTED, RETRY, REVOKED, SUCCESS
 from greenworker.settings.model import Settings
@@ -71,7 +72,7 @@ def read_history(
         entries = reader.search(query, limit)
     for note in reader.notes():
         logger.warning("%s", note)
-    return [_attempt(entry) for entry in entries]
+    return [_attempt(entry) for entry in latest_first(entries)]
 
 
 def _timestamp(since: datetime | None) -> float | None:

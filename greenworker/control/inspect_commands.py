@@ -42,6 +42,7 @@ from greenworker.control.node import Node
 from greenworker.errors import BrokerError, GreenworkerError, MalformedMessage, StateFolderError
 from greenworker.execution.middleware.history import SCHEDULED, PastTask, chord_body, matches
 from greenworker.execution.request import Request, Stage
+from greenworker.protocol.attempts import attempt_number
 from greenworker.protocol.display import MAX_REPR_CHARS
 from greenworker.protocol.history import Query
 from greenworker.protocol.message import Limits, TaskMessage, decode_task
@@ -195,7 +196,8 @@ def _held(node: Node, request: Request, now: float) -> PastTask:
     at = now - (time.monotonic() - (request.started_at or request.received_at))
     eta = request.message.eta
     due = eta.timestamp() if eta and state == SCHEDULED else None
-    task = PastTask(request.id, request.name, request.delivery.queue, state, request.message.retries + 1, at, due=due)
+    attempt = attempt_number(request.message.retries, request.message.headers)
+    task = PastTask(request.id, request.name, request.delivery.queue, state, attempt, at, due=due)
     return task._replace(
         keys=node.history.keys_of(request), parent=request.message.parent_id, waits_for=_waits_for(node, request)
     )

@@ -66,6 +66,7 @@ from greenworker.execution.outcome import (
     TimedOut,
 )
 from greenworker.execution.request import Move, Request, Stage
+from greenworker.protocol.attempts import attempt_number
 from greenworker.protocol.dead_letters import CRASHED, REJECTED, UNKNOWN
 from greenworker.protocol.debounce import DEBOUNCED
 from greenworker.protocol.message import TaskMessage, as_sent
@@ -339,7 +340,7 @@ class Settler:
                     tries = crashes
                 else:
                     kind = REJECTED
-                    tries = request.message.retries + 1
+                    tries = attempt_number(request.message.retries, request.message.headers)
                 if self._dead_letters.is_left_to_broker(request.delivery, kind, reason):
                     return Settlement.DISCARD
                 dead_letter = self._dead_letters.make_dead_letter(request.delivery, kind, reason, tries)

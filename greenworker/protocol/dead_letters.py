@@ -14,6 +14,7 @@ from typing import Any
 
 from greenworker.base.records import record
 from greenworker.errors import MalformedMessage
+from greenworker.protocol.attempts import EARLIER_ATTEMPTS, earlier_attempts
 from greenworker.protocol.display import bounded_text
 from greenworker.protocol.message import BROKER_HEADERS, Envelope, decode_task
 from greenworker.protocol.redaction import mask_error
@@ -190,6 +191,8 @@ def for_requeue(envelope: Envelope, info: DeadLetterInfo, sent_at: datetime) -> 
         for name, value in envelope.headers.items()
         if name not in _DROPPED_ON_REQUEUE and not name.startswith(WAS_PREFIX)
     }
+    if info.last_death.tries:  # it has run, and keeps its count of retries
+        kept[EARLIER_ATTEMPTS] = earlier_attempts(kept) + 1
     properties = {**envelope.properties, "timestamp": int(sent_at.timestamp())}
     return replace(envelope, headers={**kept, HISTORY_HEADER: history}, properties=properties)
 

@@ -17,6 +17,7 @@ from kombu.utils import json as typed_json
 
 from greenworker.base.records import record
 from greenworker.errors import MalformedMessage
+from greenworker.protocol.attempts import EARLIER_ATTEMPTS
 from greenworker.protocol.dead_letters import DeadLetterInfo, for_requeue, read_dead_letter
 from greenworker.protocol.message import Envelope
 from greenworker.protocol.serialization import JSON
@@ -92,7 +93,8 @@ def for_retry(letter: Envelope, info: DeadLetterInfo, keys: Sequence[str], sent_
     reset = _without_retries(original)
     if reset is not original and not keys and SIGNATURE_HEADER in reset.headers:
         raise MalformedMessage("it must be signed again, but [security] keys is not set")
-    return sign(reset, keys)
+    headers = {**reset.headers, EARLIER_ATTEMPTS: info.last_death.tries}
+    return sign(replace(reset, headers=headers), keys)
 
 
 def _without_retries(envelope: Envelope) -> Envelope:

@@ -31,6 +31,7 @@ from greenworker.execution.chords import is_part
 from greenworker.execution.links import later_tasks
 from greenworker.execution.outcome import Failed, Outcome, Rejected, TimedOut
 from greenworker.execution.request import Request
+from greenworker.protocol.attempts import attempt_number
 from greenworker.protocol.dead_letters import cut_body, dead_letter, without_body
 from greenworker.protocol.display import MAX_REPR_CHARS, error_message, shorten
 from greenworker.protocol.failed_tasks import FailureDetails, pack_failure
@@ -125,7 +126,7 @@ class FailureKeeper:
             kind=type(error).__name__,
             at=self._clock.utcnow(),
             hostname=self._hostname,
-            tries=message.retries + 1,
+            tries=attempt_number(message.retries, message.headers),
         )
         # Whoever hides an argument from the log does not expect it to stay on the broker for days.
         is_hidden = call.is_hidden_by_sender and not is_keep_failed_set(self._app, request.task)

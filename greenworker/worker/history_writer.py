@@ -28,6 +28,7 @@ from greenworker.execution.middleware.costs import NewCosts, TaskCosts, costs_of
 from greenworker.execution.middleware.history import PastTask, TaskHistory, unsuccessful, was_timed
 from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.execution.request import Request
+from greenworker.protocol.attempts import attempt_number
 from greenworker.protocol.display import bounded_text
 from greenworker.protocol.history import FIELDS, PERIODS, RUNS, SHORT_PERIOD, SPANS, PeriodCosts, pack, term, terms_of
 from greenworker.protocol.message import TaskMessage
@@ -145,9 +146,10 @@ class HistoryWriter(Middleware):
             state = past.state
             ending = None, past.exception, past.error, past.traceback, past.due  # type: ignore[assignment]
         keys = self._memory.keys_of(request)
+        attempt = attempt_number(message.retries, message.headers)
         return (
             *(message.id, message.task, state, message.parent_id, keys, message.root_id),
-            *(request.delivery.queue, self._hostname, message.retries + 1, round(time.time(), 3), waited, runtime),
+            *(request.delivery.queue, self._hostname, attempt, round(time.time(), 3), waited, runtime),
             *(self._arguments(message), *ending, costs),
         )
 

@@ -70,7 +70,8 @@ def search_nodes(
 def merge_entries(stored: Sequence[dict[str, Any]], remembered: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the stored entries, and those that so far only the nodes have, latest first.
 
-    A failed task that is sent again restarts its count of attempts, so two runs may differ only in their time.
+    A task that is redelivered, or whose id is used again, repeats an attempt's number, so two runs may differ only in
+    their time.
     """
     identity = itemgetter("id", "attempt", "state", "node")
     unstored: dict[Any, list[dict[str, Any]]] = {}

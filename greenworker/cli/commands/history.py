@@ -23,6 +23,7 @@ from greenworker.cli.replies import format_seconds, format_wait
 from greenworker.cli.terminal import Console, Table, Text
 from greenworker.cli.values import empty_span_hint, format_time, key_label, past_time
 from greenworker.errors import EXIT_OK, UsageError
+from greenworker.protocol.attempts import latest_first
 from greenworker.protocol.history import RUNS, Query
 from greenworker.protocol.results import FAILURE, IGNORED, PENDING, REJECTED, RETRY, REVOKED, SUCCESS
 from greenworker.settings.command_line import WORDS
@@ -107,6 +108,7 @@ def run(namespace: argparse.Namespace) -> int:
         warn("history", note)
     if not found:
         found = _ask_workers(app, query, namespace)
+    found = latest_first(found)
     if namespace.json:
         print_json({"runs": found[::-1], "oldest": oldest})
     elif found:

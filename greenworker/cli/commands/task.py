@@ -32,6 +32,7 @@ from greenworker.cli.values import format_time
 from greenworker.cli.workflow_tree import WorkflowReader, draw, overall_state, progress
 from greenworker.errors import EXIT_INTERRUPTED, EXIT_OK, GreenworkerError, ResultsError, UsageError
 from greenworker.execution.middleware.history import SCHEDULED, WAITING
+from greenworker.protocol.attempts import attempt_number, latest_first
 from greenworker.protocol.costs import PARTS, REST
 from greenworker.protocol.display import bounded_repr, safe_str, shorten
 from greenworker.protocol.history import Query
@@ -150,8 +151,8 @@ class TaskSearch:
         else:
             self._warn(deployment.no_workers(app, found, timeout))
         family = self._stored_family() if has_history(app.settings) or not history else []
-        history = merge_entries([entry for entry in family if entry["id"] == self._id], history)
-        children = {entry["id"]: entry for entry in reversed(family) if entry["id"] != self._id}
+        history = latest_first(merge_entries([entry for entry in family if entry["id"] == self._id], history))
+        children = {entry["id"]: entry for entry in reversed(latest_first(family)) if entry["id"] != self._id}
         task: dict[str, Any] = {
             "id": self._id,
             "state": UNKNOWN,
@@ -208,7 +209,7 @@ class TaskSearch:
                     with contextlib.suppress(TypeError, ValueError):  # without an ETA, it waits for a rate limit
                         due = datetime.fromisoformat(envelope.headers.get("eta", "")).timestamp()
                     name, retries = envelope.headers.get("task"), envelope.headers.get("retries")
-                    attempt = retries + 1 if isinstance(retries, int) else None
+                    attempt = attempt_number(retries, envelope.headers) if isinstance(retries, int) else None
                     return {"state": SCHEDULED, "name": name, "queue": queue, "attempt": attempt, "due": due}
         return {}
 

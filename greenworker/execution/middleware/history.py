@@ -26,6 +26,7 @@ from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded
 from greenworker.execution.request import Request
 from greenworker.execution.settlement import failure_if_lost
+from greenworker.protocol.attempts import EARLIER_ATTEMPTS, attempt_number
 from greenworker.protocol.display import RemoteValue, bounded_text, error_message, safe_str, shorten
 from greenworker.protocol.message import TaskMessage
 from greenworker.protocol.redaction import mask_error
@@ -118,6 +119,8 @@ class TaskHistory(Middleware):
         queue = request.delivery.queue
         keys = self.keys_of(request) if self._keys else ()
         attempt = message.retries + 1
+        if EARLIER_ATTEMPTS in message.headers:  # the others are spared the call
+            attempt = attempt_number(message.retries, message.headers)
         self._successes.append(
             (message.id, name, queue, SUCCESS, attempt, time.time(), request.runtime, value, keys, message.parent_id)
         )
@@ -167,7 +170,7 @@ class TaskHistory(Middleware):
         name = headers.get("task")
         retries = headers.get("retries")
         if outgoing.delay and isinstance(task_id, str) and isinstance(name, str):  # protocol 1 has no headers
-            attempt = retries + 1 if isinstance(retries, int) else 1
+            attempt = attempt_number(retries if isinstance(retries, int) else 0, headers)
             self._add(PastTask(task_id, name, outgoing.routing_key, SCHEDULED, attempt, now, due=now + outgoing.delay))
 
     def _add(self, task: PastTask) -> None:
@@ -276,7 +279,7 @@ def unsuccessful(request: Request, outcome: Outcome, max_traceback_chars: int = 
         request.task.name,
         request.delivery.queue,
         outcome.state,
-        request.message.retries + 1,
+        attempt_number(request.message.retries, request.message.headers),
         now,
         runtime,
         parent=request.message.parent_id,

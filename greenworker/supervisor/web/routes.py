@@ -20,6 +20,7 @@ from typing import Any
 
 from greenworker.base import patterns
 from greenworker.errors import SettingsError
+from greenworker.protocol.attempts import latest_first
 from greenworker.protocol.history import LONG_PERIOD, SHORT_PERIOD
 from greenworker.protocol.results import STARTED
 from greenworker.settings.credentials import resolve_secret
@@ -180,7 +181,8 @@ class HttpRoutes:
 
     async def _tasks(self, request: HttpRequest, trusted: bool) -> Any:
         search, state = request.query.get("search", ""), request.query.get("state")
-        return await self._list_tasks(trusted, "tasks", search=search, state=state)
+        answer = await self._list_tasks(trusted, "tasks", search=search, state=state)
+        return {"tasks": latest_first(answer["tasks"])}
 
     async def _search(self, request: HttpRequest, trusted: bool) -> Any:
         self._require_token(trusted)
@@ -194,6 +196,7 @@ class HttpRoutes:
             where["since"] = ends.get("until", time.time()) - _number(given["seconds"], MAX_SEARCH_SECONDS, "seconds")
         answer = await self._ask_one("search", where=where, limit=MAX_TASKS + 1)
         answer |= _page(answer["tasks"])
+        answer["tasks"] = latest_first(answer["tasks"])  # only now, because the pages go by time alone
         await self._add_progress([task for task in answer["tasks"] if task["state"] == STARTED])
         return answer
 

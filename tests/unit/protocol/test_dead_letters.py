@@ -9,6 +9,7 @@ import amqp
 import pytest
 
 from greenworker.protocol import dead_letters
+from greenworker.protocol.attempts import EARLIER_ATTEMPTS
 from greenworker.protocol.dead_letters import HISTORY_HEADER, MAX_HISTORY, dead_letter, for_requeue, read_dead_letter
 from greenworker.protocol.message import Envelope, TaskMessage, decode_task, encode_task
 from greenworker.protocol.redelivery import mark_sent_again
@@ -112,7 +113,7 @@ def test_requeue_restores_message_and_keeps_bounded_history() -> None:
         assert [burial.reason for burial in buried.deaths][:2] == [f"why {number}", f"why {number - 1}"][: number + 1]
         assert len(buried.deaths) == min(number, MAX_HISTORY) + 1
         envelope = for_requeue(letter, buried, AT)
-    assert set(envelope.headers) == {*sent.headers, HISTORY_HEADER}
+    assert set(envelope.headers) == {*sent.headers, HISTORY_HEADER, EARLIER_ATTEMPTS}
     assert envelope.properties == {"delivery_mode": 2, "timestamp": int(AT.timestamp())}
     message = decode_task(envelope, ["json"])
     assert (message.id, message.args, message.headers["trace"]) == ("id-1", [1], "x")
