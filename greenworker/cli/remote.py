@@ -10,11 +10,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import Any
 
+from greenworker.app.app import App
 from greenworker.app.remote.broadcast import by_node
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT, Group, NodeCommand
 from greenworker.app.remote.control import Control, revoked_by
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.base import units
+from greenworker.cli.aftermath import report_stopping
 from greenworker.cli.main import COMMANDS
 from greenworker.cli.output import one_line, print_stderr, warn
 from greenworker.cli.project import SHOWN, client_app
@@ -24,7 +26,7 @@ from greenworker.cli.values import duration, json_or_text
 from greenworker.control.command_table import CURRENT
 from greenworker.control.inspect_commands import MAX_HISTORY
 from greenworker.errors import EXIT_OK, EXIT_SOFTWARE, EXIT_UNAVAILABLE, UsageError
-from greenworker.protocol.control_state import to_persisted
+from greenworker.protocol.control_state import describe_unconsumed, lacks_queue, to_persisted
 from greenworker.settings.command_line import WORDS, add_arguments
 from greenworker.settings.secrets import mask
 
@@ -40,7 +42,9 @@ exit codes:
   78  invalid settings
 """
 
+EXIT_STILL_RUNNING = 1
 CUSTOM_FLAG = "--custom"
+STOPPING_COMMANDS = ("revoke", "revoke_by_stamped_headers", "terminate", "terminate_task")
 _HELP_COLUMN = 24
 _HELP_WIDTH = 78
 
@@ -65,7 +69,12 @@ def add_destination_flags(parser: argparse.ArgumentParser) -> None:
 def configure(parser: argparse.ArgumentParser, group: Group, description: str, examples: str) -> None:
     """Add the arguments and the help of ``greenworker inspect`` or ``control``."""
     parser.description = description
-    parser.epilog = "\n".join([command_list(group), EXIT_CODES + examples])
+    exit_codes = EXIT_CODES
+    if group == "control":
+        exit_codes = exit_codes.replace(
+            "  64  ", "   1  a terminated task is still running after a few seconds\n  64  "
+        )
+    parser.epilog = "\n".join([command_list(group), exit_codes + examples])
     parser.usage = "%(prog)s [OPTIONS] COMMAND [ARG ...]"
     parser.add_argument(WORDS, metavar="COMMAND [ARG ...]", nargs="*", help="see the list below")
     add_destination_flags(parser)
@@ -119,10 +128,31 @@ def run(namespace: argparse.Namespace, group: Group) -> int:
         replies = {} if nodes == [] else _send(control, command, arguments, nodes, timeout)
     for reply in replies.values():
         mask_tasks(app, reply)
+    # A pause for all nodes is stored, so it has not failed on a node that has other queues.
+    is_queue_command = name in {"pause", "resume"} and not (namespace.destination or namespace.custom)
+    unconcerned = [node for node, reply in replies.items() if is_queue_command and lacks_queue(reply)]
+    outcomes = replies | {node: {"ok": error_of(replies[node])} for node in unconcerned}
     if namespace.json:
         print_json(replies)
     elif replies:
-        show_replies(Console(), name, replies if command.answered else dict.fromkeys(replies, "sent"))
+        show_replies(Console(), name, outcomes if command.answered else dict.fromkeys(replies, "sent"))
+    _say_what_is_not_listed(app, namespace, group, arguments, replies)
+    code = exit_code(group, name, outcomes, namespace.destination, timeout, broker=mask(app.settings.broker.url))
+    if unconcerned and all(map(error_of, replies.values())):
+        warn(group, one_line(describe_unconsumed(name, arguments["queue"])))
+    if not namespace.destination:
+        _say_what_is_stored(group, name, arguments, has_replies=bool(replies), has_failed=code != EXIT_OK)
+    if replies and name in STOPPING_COMMANDS and not namespace.custom:
+        has_stopped = report_stopping(app.control, name, arguments, replies, timeout)
+        if not has_stopped and code == EXIT_OK:
+            return EXIT_STILL_RUNNING
+    return code
+
+
+def _say_what_is_not_listed(
+    app: App, namespace: argparse.Namespace, group: Group, arguments: Mapping[str, Any], replies: Mapping[str, Any]
+) -> None:
+    name = namespace.words[0]
     if name == "scheduled" and not namespace.json:
         with closing(driver_for(app.settings).purger(publisher_options(app.settings))) as purger:
             if delayed := purger.count_delayed():
@@ -132,10 +162,6 @@ def run(namespace: argparse.Namespace, group: Group) -> int:
         if full:
             names = one_line(", ".join(full))
             warn(group, f"{names} returned only the latest {MAX_HISTORY}, which is the most a node returns")
-    code = exit_code(group, name, replies, namespace.destination, timeout, broker=mask(app.settings.broker.url))
-    if not namespace.destination:
-        _say_what_is_stored(group, name, arguments, has_replies=bool(replies), has_failed=code != EXIT_OK)
-    return code
 
 
 def _say_what_is_stored(
@@ -146,7 +172,7 @@ def _say_what_is_stored(
             group, "the revocation is stored on the broker anyway: greenworker nodes that start later skip these tasks"
         )
     elif has_failed and to_persisted(name, arguments) is not None:
-        warn(group, f"{name} is stored on the broker anyway, and stays in force until you undo it")
+        warn(group, f"{name} is stored on the broker anyway, also for workers that start later, until you undo it")
 
 
 def _send(

@@ -96,6 +96,9 @@ def empty_span_hint(since: datetime | None, until: datetime | None = None) -> st
 
 def key_label(text: str) -> str:
     """Check the value of ``--key``."""
-    if "=" not in text:
+    name, equals, _ = text.partition("=")
+    if not equals:
         raise argparse.ArgumentTypeError(f"expected NAME=VALUE, such as customer=acme, got {text!r}")
+    if name != name.strip():
+        raise argparse.ArgumentTypeError(f"expected NAME=VALUE without spaces around the =, got {text!r}")
     return text

@@ -5,6 +5,7 @@ app/remote/commands for the rules), in file order. Run scripts/check --fix after
 annotations, so this module has no ``from __future__ import annotations``.
 """
 
+import bisect
 import heapq
 import importlib
 import itertools
@@ -32,6 +33,7 @@ from greenworker.app.masking import MaskedCall
 from greenworker.app.remote.breakers import count_held, open_breakers
 from greenworker.app.remote.commands import COUNT, ID, NAME, OPTION, YES_NO, Argument, NodeCommands
 from greenworker.app.services import driver_for, limit_store, publisher_options
+from greenworker.base import patterns
 from greenworker.base.resources import resident_bytes
 from greenworker.base.threads import Pacer
 from greenworker.base.units import MIB
@@ -41,6 +43,7 @@ from greenworker.control import checkup
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError, GreenworkerError, MalformedMessage, StateFolderError
 from greenworker.execution.middleware.history import SCHEDULED, PastTask, chord_body, matches
+from greenworker.execution.outcome import Requeued, Revoked
 from greenworker.execution.request import Request, Stage
 from greenworker.protocol.attempts import attempt_number
 from greenworker.protocol.display import MAX_REPR_CHARS
@@ -64,6 +67,7 @@ MAX_LISTED_TASKS = 5_000  # tasks per reply; describing 100,000 would block the 
 MAX_LISTED_PARKED = 5_000
 TIMER_PRIORITY = 6  # the priority that Celery reports for every scheduled task
 MAX_STACKS = 100
+MAX_COMPLETIONS = 3  # ids for each start of one
 MAX_HISTORY = 200  # entries per reply, each of which may have a traceback
 TASK_OPTIONS = ("exchange", "routing_key", "rate_limit")  # the options that Celery's ``registered`` shows
 PACKAGES = ("kombu", "amqp", "redis", "gevent", "eventlet", "greenlet")
@@ -261,6 +265,45 @@ def stacks(node: Node, ids: Annotated[list[str] | None, Argument(ID, "task ids",
     ages = {each["id"]: each for each in node.loop_watch.running(len(running) if ids else MAX_STACKS)}
     wanted = [task_id for task_id in ages if task_id in running and (not ids or task_id in ids)]
     return {task_id: {**ages[task_id], "stack": node.loop_watch.stack_of(running[task_id])} for task_id in wanted}
+
+
+@commands.command("inspect", internal=True)
+def still_running(
+    node: Node, ids: list[str] | None = None, stamps: list[str] | None = None, task_pattern: str | None = None
+) -> Any:
+    """Report which of these tasks run on although they have been terminated, for app/remote/aftermath."""
+    if task_pattern is None:
+        running = node.dispatcher.running(ids or (), stamps or ())
+    else:
+        running = [each for each in node.ledger.at(Stage.RUNNING) if patterns.matches(each.name, task_pattern)]
+    return [
+        {
+            "id": request.id,
+            "name": request.name,
+            "pid": os.getpid() if request.child is None else request.child.pid,
+            "in_child": request.child is not None,
+        }
+        for request in itertools.islice(filter(_is_terminated, running), MAX_LISTED_TASKS)
+    ]
+
+
+def _is_terminated(request: Request) -> bool:
+    match request.stopping:
+        case Revoked(reason="terminated") | Requeued(terminated=True):
+            return True
+    return False
+
+
+@commands.command("inspect", internal=True)
+def complete_ids(node: Node, ids: list[str]) -> Any:
+    """Report some ids of held and recent tasks that are, or start with, one of ``ids``, for app/remote/aftermath."""
+    held = [request.id for request in node.ledger.at(*HELD_STAGES)]
+    known = sorted({*held, *(task.id for task in node.history.find())})
+    found: list[str] = []
+    for start in ids:
+        first = bisect.bisect_left(known, start)
+        found += (each for each in known[first : first + MAX_COMPLETIONS] if each.startswith(start))
+    return found
 
 
 def _requests_in(node: Node, state: str) -> Iterator[Request]:

@@ -78,6 +78,19 @@ def to_persisted(command: str, arguments: Mapping[str, Any], at: str = "") -> Pe
     return PersistedCommand(command, dict(arguments), at or now()) if isinstance(arguments.get(argument), str) else None
 
 
+def lacks_queue(reply: Any) -> bool:
+    """Return whether a node's reply to ``pause`` or ``resume`` only says that it does not consume the queue."""
+    return isinstance(reply, Mapping) and " is not consumed here" in str(reply.get("error"))
+
+
+def describe_unconsumed(command: str, queue: str) -> str:
+    """Say what a stored ``pause`` or ``resume`` means if no node that replied has the queue."""
+    return (
+        f"No running worker consumes queue {queue}. "
+        f"The {command} is stored, and applies when a greenworker node for that queue starts or returns"
+    )
+
+
 def pause_patterns(commands: Iterable[PersistedCommand]) -> dict[str, str | None]:
     """Return each pattern that the latest ``commands`` name, with the time of its pause, or None if it is resumed."""
     return {

@@ -87,6 +87,15 @@ class InspectMethods:
         """
         return self.ask("stacks", ids=_flat(ids))
 
+    def still_running(self) -> Any:
+        """Report which of these tasks run on although they have been terminated, for app/remote/aftermath."""
+        return self.ask("still_running")
+
+    def complete_ids(self) -> Any:
+        """Report some ids of held and recent tasks that are, or start with, one of ``ids``, for
+        app/remote/aftermath."""
+        return self.ask("complete_ids")
+
     def ping(self) -> Any:
         """Check which nodes respond.
 

@@ -70,7 +70,9 @@ def _has_token(request: HttpRequest, expected: str | None) -> bool:
     token = request.headers.get(TOKEN_HEADER, bearer)
     if token is None:
         return False
-    if expected is not None and hmac.compare_digest(token.encode(), expected.encode()):
+    # The server has decoded the header as Latin-1. Its bytes are that, or UTF-8 as from the dashboard and curl.
+    readings = token.encode(), token.encode("latin-1", "backslashreplace")
+    if expected is not None and any(hmac.compare_digest(each, expected.encode()) for each in readings):
         return True
     raise BadRequestError(
         HTTPStatus.UNAUTHORIZED, NEEDS_TOKEN if expected else "[http] token is not set: send no token"

@@ -21,6 +21,7 @@ from typing import Any
 from greenworker.base import patterns
 from greenworker.errors import SettingsError
 from greenworker.protocol.attempts import latest_first
+from greenworker.protocol.control_state import describe_unconsumed, lacks_queue, to_persisted
 from greenworker.protocol.history import LONG_PERIOD, SHORT_PERIOD
 from greenworker.protocol.results import STARTED
 from greenworker.settings.credentials import resolve_secret
@@ -33,7 +34,13 @@ from greenworker.supervisor.web.fleet import reason_for, visible
 from greenworker.supervisor.web.metrics import render_metrics
 from greenworker.supervisor.web.overview import Overview, Totals, blocked_for, name_of
 from greenworker.supervisor.web.poller import Poller
-from greenworker.supervisor.web.replies import describe_replies
+from greenworker.supervisor.web.replies import (
+    describe_change,
+    describe_replies,
+    describe_revoke,
+    describe_unconfirmed,
+    sentences,
+)
 from greenworker.supervisor.web.server import BadRequestError, Certificate, HttpRequest, HttpResponse, HttpServer
 
 logger = logging.getLogger(__name__)
@@ -114,8 +121,8 @@ class HttpRoutes:
             "/failed/tasks": self._failed_tasks,
         }
         self._writes: Mapping[str, RouteHandler] = {
-            "/pause": self._pause,
-            "/resume": self._resume,
+            "/pause": self._pause_or_resume,
+            "/resume": self._pause_or_resume,
             "/revoke": self._revoke,
             "/close_breaker": self._close_breaker,
             "/pause_task": self._pause_task,
@@ -311,15 +318,28 @@ class HttpRoutes:
 
     # --- changes ----------------------------------------------------------------------------------------------------
 
-    async def _pause(self, request: HttpRequest, trusted: bool) -> Any:
-        return await self._broadcast("pause", queue=_field(request, "queue", str))
-
-    async def _resume(self, request: HttpRequest, trusted: bool) -> Any:
-        return await self._broadcast("resume", queue=_field(request, "queue", str))
+    async def _pause_or_resume(self, request: HttpRequest, trusted: bool) -> Any:
+        command = request.path.removeprefix("/")
+        queue = _field(request, "queue", str)
+        replies = await self._ask_one("broadcast", command=command, arguments={"queue": queue})
+        text = describe_replies(command, replies, self._silent_nodes(replies), is_stored=True)
+        if _any_ok(replies) or not any(map(lacks_queue, replies.values())):
+            return {"ok": text or f"No node has replied, but the {command} is stored"}
+        stored = describe_unconsumed(command, f"{queue:.255}")
+        if all(each["name"] != queue for each in self._overview.queues()):
+            raise BadRequestError(
+                HTTPStatus.NOT_FOUND, sentences(stored, "The queue is unknown, so check its spelling")
+            )
+        return {"ok": sentences(stored, text)}
 
     async def _revoke(self, request: HttpRequest, trusted: bool) -> Any:
         terminate = _field(request, "terminate", bool, False)
-        return await self._broadcast("revoke", task_id=_ids(request), terminate=terminate)
+        ids = _ids(request)
+        if not terminate:
+            return await self._broadcast("revoke", task_id=ids)
+        answer = await self._ask_one("terminate", command="revoke", arguments={"task_id": ids, "terminate": True})
+        text = describe_revoke(len(ids), answer, self._silent_nodes(answer["replies"]))
+        return {"ok": text, "still_running": answer["still_running"]}
 
     async def _close_breaker(self, request: HttpRequest, trusted: bool) -> Any:
         key = _field(request, "key", str, "") or None
@@ -336,7 +356,13 @@ class HttpRoutes:
 
     async def _terminate_task(self, request: HttpRequest, trusted: bool) -> Any:
         requeue = _field(request, "requeue", bool, False)
-        return await self._broadcast("terminate_task", task_pattern=_task(request), requeue=requeue)
+        arguments = {"task_pattern": _task(request), "requeue": requeue}
+        answer = await self._ask_one("terminate", command="terminate_task", arguments=arguments)
+        replies = answer["replies"]
+        if answer["still_running"]:  # then the nodes' counts include tasks that have not ended
+            replies |= {node: {"ok": "The tasks were told to stop"} for node in answer["nodes"]}
+        text = self._describe("terminate_task", replies)
+        return {"ok": sentences(text, describe_unconfirmed(answer)), "still_running": answer["still_running"]}
 
     async def _purge_task(self, request: HttpRequest, trusted: bool) -> Any:
         answer = await self._ask_one("purge_task", pattern=_task(request))
@@ -348,18 +374,18 @@ class HttpRoutes:
 
     async def _retry(self, request: HttpRequest, trusted: bool) -> Any:
         answer = await self._ask_one("dead_retry", queue=self._queue_in(request), ids=_ids(request))
-        return _counted(answer["count"], "requeued")
+        return {"ok": describe_change(answer["count"], "message", "requeued", {})}
 
     async def _drop(self, request: HttpRequest, trusted: bool) -> Any:
         answer = await self._ask_one("dead_drop", queue=self._queue_in(request), ids=_ids(request))
-        return _counted(answer["count"], "deleted")
+        return {"ok": describe_change(answer["count"], "message", "deleted", {})}
 
     async def _change_failed(self, request: HttpRequest, trusted: bool) -> Any:
         retry, group = request.path.endswith("retry"), {key: _field(request, key, str) for key in ("name", "exception")}
         chosen = {"id": _field(request, "id", str, ""), "until": _field(request, "until", str, "")}
         answer = await self._ask_one("failed_change", retry=retry, **group, **chosen)
-        done = f"{answer['count']} {'task' if answer['count'] == 1 else 'tasks'} {'sent again' if retry else 'deleted'}"
-        return {"ok": "; ".join([done, *(f"{count} skipped: {why}" for why, count in answer["skipped"].items())])}
+        verb = "sent again" if retry else "deleted"
+        return {"ok": describe_change(answer["count"], "task", verb, answer["skipped"])}
 
     async def _reload(self, request: HttpRequest, trusted: bool) -> Any:
         self._request_reload()
@@ -367,16 +393,25 @@ class HttpRoutes:
 
     async def _broadcast(self, command: str, **arguments: Any) -> Any:
         """Send a remote-control command to all nodes, including those on other hosts."""
-        answers = await self._ask_one("broadcast", command=command, arguments=arguments)
+        replies = await self._ask_one("broadcast", command=command, arguments=arguments)
+        is_stored = command == "revoke" or to_persisted(command, arguments) is not None
+        return {"ok": self._describe(command, replies, is_stored=is_stored)}
+
+    def _describe(self, command: str, replies: Mapping[str, Any], *, is_stored: bool = False) -> str:
+        """Put the replies into words. Raise BadRequestError if no node has carried out the command."""
+        text = describe_replies(command, replies, self._silent_nodes(replies), is_stored=is_stored)
+        if _any_ok(replies):
+            return text
+        stored = "The command is stored all the same, also for workers that start later" if is_stored else ""
+        raise BadRequestError(HTTPStatus.CONFLICT, sentences(text or "No node has replied", stored))
+
+    def _silent_nodes(self, replies: Mapping[str, Any]) -> list[str]:
+        """Return the nodes that should have replied to a broadcast, and have not."""
         overview = self._overview
         missing = [node.name for node in overview.missing_nodes() if node.back_at is None]
         expected = {*overview.fleet.nodes, *missing, *map(name_of, overview.responsive())}
         expected.update(name_of(child) for child in overview.workers if blocked_for(child))
-        silent = [name for name in expected - set(answers) if not overview.fleet.roster.has_stopped(name)]
-        text = describe_replies(command, answers, silent)
-        if not any("ok" in (answer or {}) for answer in answers.values()):
-            raise BadRequestError(HTTPStatus.CONFLICT, text or "no node has replied")
-        return {"ok": text}
+        return [name for name in expected - set(replies) if not overview.fleet.roster.has_stopped(name)]
 
     # --- requests to workers ----------------------------------------------------------------------------------------
 
@@ -426,6 +461,10 @@ class HttpRoutes:
                 HTTPStatus.NOT_FOUND, f"expected a queue of these workers ({', '.join(known[:20])}), got {queue:.100}"
             )
         return queue
+
+
+def _any_ok(replies: Mapping[str, Any]) -> bool:
+    return any("ok" in (reply or {}) for reply in replies.values())
 
 
 def _last_known(child: Child, task: str | None) -> int:

@@ -15,8 +15,10 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+from greenworker.app.remote.aftermath import await_terminations
 from greenworker.app.remote.dead_letters import (
     CHUNK,
     FoundDeadLetter,
@@ -48,6 +50,7 @@ MAX_SCANNED = 10_000  # dead letters to scan for the selected ids
 RESULTS_OUTAGE_LIMIT = 10.0  # seconds; a failover of the result store is usually shorter
 MAX_QUEUES = 500
 PROGRESS_LOCK_TIMEOUT = 1.0  # seconds
+CONFIRM_TIMEOUT = 2.5  # seconds for a node to say whether its tasks have ended; the supervisor waits for ten in all
 CHANGES_WINDOW = 60.0  # seconds for which a change of another node is reported
 
 
@@ -172,6 +175,7 @@ class WorkerInspector:
             "failed_task": self._failed.task,
             "failed_change": self._failed.change,
             "broadcast": self._broadcast,
+            "terminate": self._terminate,
         }
         return answers[query](**arguments)
 
@@ -222,6 +226,13 @@ class WorkerInspector:
         control = self._worker.app.control
         replies = control.broadcast(command, arguments, reply=True, timeout=REPLY_TIMEOUT) or []
         return {node: answer for reply in replies for node, answer in reply.items()}
+
+    def _terminate(self, command: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Like ``_broadcast``, and wait briefly for the tasks to end. Return ``replies`` and the Terminations."""
+        replies = self._broadcast(command, arguments)
+        with self._worker.app.control.connected() as control:
+            found = await_terminations(control, command, arguments, replies, CONFIRM_TIMEOUT)
+        return {"replies": replies, **asdict(found)}
 
     def _require_task(self, pattern: str) -> None:
         """Refuse a mistyped name before the command is sent, because it is stored whatever the nodes reply."""

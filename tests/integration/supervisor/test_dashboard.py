@@ -113,6 +113,15 @@ def test_entered_token_is_not_kept_in_url_cookies_or_local_storage(browser: Brow
     assert TOKEN not in browser.evaluate("location.href + document.cookie + JSON.stringify(localStorage)")
 
 
+def test_a_token_in_curly_quotes_is_a_wrong_token(browser: Browser) -> None:
+    reload(browser, "")
+    click(browser, "Enter token")
+    browser.call("Input.insertText", text=f"\u201c{TOKEN}\u201d")
+    browser.press("Enter")
+    browser.wait_for(f"{text_of('token-why')} === 'Wrong token. Enter it without quotes.'")
+    assert "status of 401" in browser.errors.pop()
+
+
 def test_markup_in_error_messages_is_escaped(browser: Browser) -> None:
     go(browser, "errors")
     browser.wait_for(f"{text_of('failures')}.includes({MARKUP!r})".replace("\\'", "'").replace('"', "`"))
@@ -204,7 +213,7 @@ def test_blocking_task_is_listed_first_with_its_stack(scene: Scene, browser: Bro
         assert re.search(r"control revoke \S+\nkill -9 \d+", browser.wait_for(text_of("question-more")))
         assert browser.evaluate("document.getElementById('question-yes').hidden")
         picture(browser, "blocking")
-        click(browser, "Cancel", "#question")
+        click(browser, "Close", "#question")
         click(browser, "Close", "#details")
         go(browser, "tasks")
         browser.wait_for(f"{text_of('found-note')}.includes('no worker can answer now')")

@@ -17,6 +17,7 @@ from tests.conftest import skip_or_fail
 from tests.support.broker.history import add, ids
 from tests.support.monitoring import browser as browser_support
 from tests.support.monitoring.dashboard import MARKUP, TOKEN, click, forget_token, go, reload, text_of, wait_for_list
+from tests.support.monitoring.diagnosis import NODE
 from tests.support.monitoring.history import SECTIONS, count_ended, open_shop
 from tests.support.polling import wait_until
 
@@ -64,6 +65,25 @@ def test_search_by_key_leads_to_attempts_parent_and_children(browser):
     browser.wait_for(f"{text_of('task-note')}.includes('Enter the token')")
     browser.wait_for("!document.querySelector('main').textContent.includes('onerror')")
     assert browser.evaluate("fetch('search?search=acme').then(answer => answer.status)") == 401
+
+
+@pytest.mark.parametrize(
+    ("field", "typed", "shown"),
+    [
+        ("found-key", "acme", "A key is written NAME=VALUE, such as customer=acme"),
+        ("found-key", "customer = acme", "sent to acme"),
+        ("found-key", "tenant=acme", "only the keys that its limits name"),
+        ("search-text", "customer = acme", "A key has no spaces around its ="),
+    ],
+)
+def test_a_mistyped_key_is_found_or_gets_a_hint(browser, field, typed, shown):
+    reload(browser, TOKEN)
+    go(browser, "tasks")
+    browser.evaluate(f"document.getElementById('{field}').value = {typed!r}")
+    click(browser, "Search")
+    browser.wait_for("location.hash.includes('acme')")
+    wait_for_list(browser, shown)
+    assert "shop.order" not in browser.evaluate(text_of("found"))
 
 
 def test_keys_are_hidden_without_the_token(shop, browser):
@@ -269,3 +289,20 @@ def test_the_overview_counts_the_failed_tasks_again_after_a_minute(shop, browser
         };
     }""")
     browser.wait_for(f"{shown} > {before}")
+
+
+def test_a_celery_task_that_is_sent_again_numbers_its_retries_on(shop, browser):
+    task_id = shop.send("webhook", "broken again")
+    wait_until_kept(browser, task_id)
+    assert shop.run("failed", "retry", task_id).returncode == 0
+    wait_until(lambda: sorted(each["attempt"] for each in shop.history(task_id) if each["runtime"]) == [1, 2, 3, 4])
+
+
+def test_the_advice_stops_a_child_that_catches_everything(shop, browser):
+    task_id = shop.send("stubborn")
+    wait_until((shop.scene.folder / "stubborn").exists)
+    done = shop.run("control", "terminate", task_id, "-d", NODE, "--timeout", "20s")
+    advice = done.stderr.splitlines()[-1]
+    assert (done.returncode, advice) == (1, f"greenworker control terminate {task_id} signal=KILL")
+    shop.run(*advice.split()[1:], "-d", NODE, "--timeout", "20s")
+    shop.wait_for(task_id, "REVOKED")

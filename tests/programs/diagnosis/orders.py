@@ -2,6 +2,8 @@
 
 import os
 import time
+from contextlib import suppress
+from pathlib import Path
 
 if os.environ["KIND"] == "celery":
     from celery import Celery
@@ -38,3 +40,11 @@ def ping():
 @app.task(name="shop.nap")
 def nap(customer, seconds):
     time.sleep(seconds)
+
+
+@app.task(name="shop.stubborn")
+def stubborn():
+    Path("stubborn").touch()
+    while True:
+        with suppress(BaseException):
+            time.sleep(60)

@@ -2,6 +2,7 @@
 
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from tests.support.journal import note
@@ -73,3 +74,28 @@ def wrap(value):
 def hang(order):
     note(event="hang")
     time.sleep(60)
+
+
+@app.task(name="shop.stubborn")
+def stubborn(gate):
+    """Catch everything, until the file ``gate`` exists."""
+    note(event="stubborn", pid=os.getpid())
+    while not Path(gate).exists():
+        with suppress(BaseException):
+            time.sleep(0.5)
+
+
+@app.task(name="shop.overtaken", bind=True)
+def overtaken(self, gate):
+    """End the first attempt only once ``gate`` exists, although its retry is under way."""
+    if self.request.retries:
+        raise ValueError("the second attempt")
+    retry = self.retry(countdown=0, throw=False)
+    while not Path(gate).exists():
+        time.sleep(0.05)
+    raise retry
+
+
+@app.task(name="shop.parent")
+def parent(gate):
+    return overtaken.delay(gate).id

@@ -28,6 +28,7 @@ def forget_token(browser: Browser) -> None:
 def picture(browser: Browser, name: str) -> None:
     """Take a screenshot if PICTURES names a folder for it."""
     if folder := os.environ.get("PICTURES"):
+        browser.picture(Path(folder, f"dashboard-{name}-phone.png"), 390, "light")
         browser.picture(Path(folder, f"dashboard-{name}.png"), 1280, "light")
         browser.resize(1280, 800)
 
@@ -36,11 +37,11 @@ def text_of(name: str) -> str:
     return f"document.getElementById('{name}').innerText"
 
 
-def click(browser: Browser, text: str, within: str = "body") -> None:
+def click(browser: Browser, text: str, within: str = "body", timeout: float = 20.0) -> None:
     """Wait for the button with this text or label, and click it."""
     buttons = f"[...document.querySelectorAll('{within} button')]"
     found = f"{buttons}.find(each => [each.textContent, each.ariaLabel].includes({text!r}) && each.offsetParent)"
-    browser.wait_for(f"Boolean({found})")
+    browser.wait_for(f"Boolean({found})", timeout)
     browser.evaluate(f"{found}.click()")
 
 

@@ -25,9 +25,9 @@ async function settleLetters(path, confirm) {
   if (!ids.length) return toast("Select some messages first.");
   if (!await confirm(ids.length)) return;
   await sendCommand(path, {queue: opened, ids});
-  showLetters(opened);
+  await showLetters(opened);
 }
 
-find("letters-retry").onclick = () => settleLetters("dead/retry", () => true);
+find("letters-retry").onclick = oneAtATime(() => settleLetters("dead/retry", () => true));
 find("letters-drop").onclick = () => settleLetters("dead/drop", number =>
   confirmed(`Delete ${counted(number, "dead letter")}?`, "This cannot be undone.", "Delete"));

@@ -14,6 +14,7 @@ function confirmed(text, more, yes = "") {
   setText(find("question-text"), text);
   setText(find("question-more"), more);
   Object.assign(find("question-yes"), {textContent: yes, hidden: !yes});
+  setText(find("question").querySelector(".close"), yes ? "Cancel" : "Close");
   return answered(find("question"));
 }
 
@@ -39,8 +40,9 @@ async function allowed(why) {
       sessionStorage.setItem("token", token);
       showView();
     } catch (error) {
+      const hint = /["'`\p{Pi}\p{Pf}„]/u.test(token) ? " Enter it without quotes." : "";
       token = "";
-      why = error.status === 401 ? "Wrong token." : `${error.message}.`;
+      why = error.status === 401 ? `Wrong token.${hint}` : `${error.message}.`;
     }
   }
   poll();
@@ -70,6 +72,7 @@ async function terminate({id, name}) {
   const more = `It is stopped and will not run again. ${UNLESS_BLOCKING}`;
   if (!await confirmed(`Terminate ${name}?`, more, "Terminate")) return;
   find("details").close();
+  toast(`Terminating ${name}…`);
   sendCommand("revoke", {ids: [id], terminate: true});
 }
 
@@ -111,6 +114,7 @@ async function actOnTask(action) {
   find("actions").close();
   if (action === "purge_task") toast(`Purging ${task}…`);
   const path = ["requeue", "terminate"].includes(action) ? "terminate_task" : action;
+  if (path === "terminate_task") toast(`Terminating ${task}…`);
   const isName = [...find("actions-names").options].some(each => each.value === task);
   const pattern = isName && action !== "max_running" ? task.replace(/[*?[]/g, "[$&]") : task; // it means only that name
   sendCommand(path, {task: pattern, count: limit.valueAsNumber, requeue: action === "requeue"});

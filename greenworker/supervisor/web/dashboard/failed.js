@@ -87,7 +87,7 @@ async function changeKept(verb, {name, exception, id, at, count: number = 1}) {
   const question = `${verb} ${counted(number, "failed task")} of ${name}?`;
   if ((verb === "Drop" || number > 1) && !await confirmed(question, more, verb)) return;
   await sendCommand(`failed/${verb.toLowerCase()}`, {name, exception, id, until: at});
-  showKept(true);
+  await showKept(true);
 }
 
 find("kept-again").onclick = () => showKept(true);

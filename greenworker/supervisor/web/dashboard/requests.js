@@ -12,10 +12,13 @@ class RequestError extends Error {
   }
 }
 
+/** Return a text's UTF-8 bytes, one in each character. fetch refuses a header with, for example, curly quotes. */
+const asHeader = text => String.fromCharCode(...new TextEncoder().encode(text));
+
 /** Send a GET, or a POST if there is a body, and return the JSON response. Throws RequestError. */
 async function request(path, body) {
   const options = {cache: "no-store", headers: {}, signal: AbortSignal.timeout(ANSWER_TIMEOUT)};
-  if (token) options.headers["X-Greenworker-Token"] = token; // Authorization may be a proxy's
+  if (token) options.headers["X-Greenworker-Token"] = asHeader(token); // Authorization may be a proxy's
   if (body) {
     options.method = "POST";
     options.headers["Content-Type"] = "application/json";
@@ -39,11 +42,30 @@ async function attempt(action, onError = toast) {
   }
 }
 
-/** Send a command and show its result. */
+/** Send a command, show its result, and refresh what it may have changed. */
 async function sendCommand(path, fields) {
   if (!await allowed("Making changes requires the token.")) return;
-  await attempt(async () => toast((await request(path, fields)).ok));
+  await attempt(async () => {
+    const {ok, still_running: stillRunning = []} = await request(path, fields);
+    toast(stillRunning.length ? "" : ok);
+    if (stillRunning.length) confirmed("A task is still running", [sentence(ok), ...stillRunning].join("\n\n"));
+  });
   poll();
+  showList();
+}
+
+/** Return a handler that ignores a second click or Enter until `action` has ended, since that would act twice. */
+function oneAtATime(action) {
+  let isBusy = false;
+  return async () => {
+    if (isBusy) return;
+    isBusy = true;
+    try {
+      await action();
+    } finally {
+      isBusy = false;
+    }
+  };
 }
 
 let toastTimer;

@@ -6,7 +6,7 @@
  * A column has `of`, its value in a row, and `show`, which formats the value. With a `title`, it is sortable.
  * `act` turns the cell into a button, and `label` is its accessible name. `pick` makes it a checkbox.
  * `style` has the CSS classes of its cells, and `mark` returns a class that depends on the row. `paint` fills the cell
- * with something other than text.
+ * with something other than text. A column that `folds` is shown below the row's name on screens that hide it.
  */
 class Table {
   #rows = [];
@@ -17,6 +17,7 @@ class Table {
     this.limit = limit;
     this.columns = columns;
     this.names = columns.find(column => !column.pick); // the column of row headers
+    this.folded = columns.find(column => column.folds);
     this.sort = {column: columns.find(column => column.title && column.title === sort), down: true};
     this.element = find(id);
     this.heads = columns.map(column => this.#head(column));
@@ -96,11 +97,15 @@ class Table {
     const line = make("tr", {key: this.key(row)});
     for (const column of this.columns) {
       const content = column.pick ? make("input", {type: "checkbox", ariaLabel: column.label(row)})
-        : column.act ? make("button", {type: "button", onclick: () => column.act(line.row)})
+        : column.act ? make("button", {type: "button", onclick: oneAtATime(() => column.act(line.row))})
         : make("span");
       const cell = make(column === this.names ? "th" : "td", {className: column.style ?? ""}, content);
       if (column === this.names) cell.scope = "row";
       line.append(cell);
+    }
+    if (this.folded) {
+      const style = this.folded.style.includes("minor") ? "instead-of-minor" : "instead-of-wide";
+      line.querySelector("th").append(make("small", {className: style}));
     }
     return line;
   }
@@ -115,6 +120,7 @@ class Table {
       const text = String((column.text ? column.text(row) : column.show ? column.show(value) : value) ?? "");
       if (column === this.names || column.style?.includes("name")) setName(content, text);
       else setText(content, text);
+      if (column === this.folded) setName(line.querySelector("th > small"), text);
       if (column.act) content.hidden = !text;
       if (column.label) content.ariaLabel = column.label(row);
       if (column.mark) content.className = column.mark(row);

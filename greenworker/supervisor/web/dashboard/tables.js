@@ -36,20 +36,21 @@ const letters = new Table("letters", {
   columns: [
     {pick: true, label: letter => `Select ${letter.name}, ${letter.id}`},
     {title: "Task", of: letter => letter.name},
+    ID_COLUMN,
     {title: "Reason", of: letter => letter.reason},
     {title: "Details", of: letter => letter.text, style: "text"},
     {title: "Time", of: letter => letter.at, show: day, style: "number minor"},
   ],
 });
 
-/** Return a queue's state and its CSS class. */
 /** Celery's nodes cannot pause, so a queue that one of them consumes would go on, and offer no way to resume. */
-function canPause({name, consumers}) {
-  return consumers !== 0 && !celeryNodes().some(node => node.queues.includes(name));
+function canPause({name}) {
+  return !celeryNodes().some(node => node.queues.includes(name));
 }
 
 const celeryNodes = () => fleet.nodes.filter(node => node.kind === "celery");
 
+/** Return a queue's state and its CSS class. */
 function queueState({paused, consumers, depth}) {
   if (paused) return ["paused", "warn"];
   if (consumers === 0) return ["no consumer", depth ? "bad" : "soft"];

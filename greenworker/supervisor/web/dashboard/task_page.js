@@ -21,6 +21,7 @@ const children = new Table("children", {
   key: task => task.id,
   columns: [
     {title: "Task", of: task => task.name, act: openTask, label: task => `Page of ${task.name}, ${task.id}`},
+    ID_COLUMN,
     STATE_COLUMN,
     {title: "Arguments", of: task => task.arguments, style: "text wide"},
     {title: "When", of: task => task.at, show: ago, style: "number"},

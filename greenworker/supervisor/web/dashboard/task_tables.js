@@ -14,6 +14,9 @@ function drawProgress(cell, task, text = progressOf(task)) {
   if (value != null) cell.prepend(make("progress", {value, ariaLabel: `Progress of ${task.name}`}));
 }
 
+const shortId = id => id.includes(":") ? id.slice(id.indexOf(":") + 1).slice(-20) : id.slice(0, 8); // beat's are NAME:TIME
+const ID_COLUMN = {title: "Id", of: task => task.id, show: shortId, style: "id minor", folds: true};
+
 const running = new Table("running", {
   key: task => task.id,
   sort: "Runtime",
@@ -23,6 +26,7 @@ const running = new Table("running", {
       title: "Task", of: task => task.name,
       act: task => showStack(task.id), label: task => `Stack of ${task.name}, ${task.id}`,
     },
+    ID_COLUMN,
     {title: "Arguments", of: task => task.args, style: "text minor detailed"},
     {title: "Progress", of: task => task.progress?.fraction, paint: drawProgress, style: "text progress detailed"},
     {title: "Process", of: task => short(task.process), style: "node minor"},
@@ -43,10 +47,9 @@ const runtimeOf = task => task.state === "STARTED" ? Math.max(0, latest.time - t
 const STATE_COLUMN = {
   title: "State", of: row => row.state, show: stateName, mark: row => TASK_STATES[row.state]?.[1] ?? "", style: "badge",
 };
-const shortId = id => id.includes(":") ? id.slice(id.indexOf(":") + 1).slice(-20) : id.slice(0, 8); // beat's are NAME:TIME
 const TASK_COLUMNS = [
   {title: "Task", of: task => task.name, act: showTask, label: task => `Details of ${task.name}, ${task.id}`},
-  {title: "Id", of: task => task.id, show: shortId, style: "id minor", act: openTask},
+  {...ID_COLUMN, act: openTask},
 ];
 
 const found = new Table("found", {
@@ -95,7 +98,6 @@ async function purgeKey({key, parked}) {
   const more = `About ${counted(parked, "task")} will be deleted. This cannot be undone.`;
   if (!await confirmed(`Delete the parked tasks of ${key}?`, more, "Delete")) return;
   await sendCommand("purge_key", {key});
-  showList();
 }
 
 /** Fetch the keys with the most waiting tasks. They come from messages, so they need the token. */
@@ -122,7 +124,7 @@ const failures = new Table("failures", {
       title: "Exception", of: group => group.exception,
       act: showError, label: group => `${group.exception} in ${group.name}, ${stateName(group.state)}`,
     },
-    {title: "Task", of: group => group.name, style: "name wide"},
+    {title: "Task", of: group => group.name, style: "name wide", folds: true},
     STATE_COLUMN,
     {title: "Last message", of: group => group.error, style: "text minor detailed"},
     {title: "Last", of: group => group.at, show: ago, style: "number wide"},

@@ -52,7 +52,7 @@ async function showList() {
     const unsearched = `Queues are not searched; ${waiting} in them. Nor are dead letters and stored results.`;
     const none = text && !answer.is_stored ? `No node remembers ${text}.` : "No task matches.";
     const extent = "is_stored" in answer ? ` ${extentOf(answer)}` : "";
-    setText(table.empty, text || extent ? `${none}${extent} ${unsearched}` : "");
+    setText(table.empty, text || extent ? `${none}${keyHint(key, text)}${extent} ${unsearched}` : "");
     table.fill(listed);
   }, error => {
     if (number !== lists) return;
@@ -61,6 +61,15 @@ async function showList() {
     table.fill([]);
     find("found-older").hidden = true;
   });
+}
+
+/** Say how keys are written, after a search for one has found nothing. `text` is that of the search box. */
+function keyHint(key = "", text = "") {
+  const hasSpaces = /^[\w.-]+(\s+=|=\s)/;
+  if (hasSpaces.test(key) || hasSpaces.test(text)) return " A key has no spaces around its =, as in customer=acme.";
+  if (!key) return "";
+  if (key.includes("=")) return " A task has only the keys that its limits name. The search box finds other values.";
+  return ` A key is written NAME=VALUE, such as customer=${key}. The search box finds a value without its name.`;
 }
 
 // The address holds the search, so that it can be shared. These are its fields, and their elements.
@@ -99,6 +108,7 @@ function turnTo(page) {
 
 function submitSearch() {
   const fields = Object.fromEntries(Object.entries(FILTERS).map(([name, id]) => [name, find(id).value.trim()]));
+  fields.key = fields.key.replace(/^([^=]*?)\s+=\s*/, "$1="); // no key's name ends with a space
   // The time gets its offset, for a reader in another zone.
   attempt(() => openSearch({...fields, until: fields.until && day(parseEnd(fields.until))}));
 }

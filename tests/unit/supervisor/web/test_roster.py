@@ -103,7 +103,9 @@ def test_replies_are_put_into_words_with_errors_and_silent_nodes() -> None:
     )
 
 
-def test_nodes_without_the_queue_are_named_only_if_none_has_it() -> None:
+def test_nodes_without_the_queue_have_not_failed() -> None:
     lacking = {"a": {"error": "queue 'mail' is not consumed here; consumed queues: celery"}}
     assert describe_replies("pause", {**lacking, "b": {"ok": "paused"}}, []) == "paused (1 node)"
-    assert describe_replies("pause", lacking, []).startswith("Failed on a: queue 'mail' is not consumed here")
+    assert describe_replies("pause", lacking, ["b"], is_stored=True) == (
+        "No reply from b. A greenworker node applies the command when it returns"
+    )
