@@ -47,6 +47,10 @@ class Poller:
         """Record a request from one of CLIENTS."""
         self._seen_at[client] = time.monotonic()
 
+    def refresh(self) -> None:
+        """Make the next poll due now, because a command has changed what it reports."""
+        self._queues_at = self._nodes_at = -math.inf
+
     async def run(self) -> NoReturn:
         """Poll whatever is due, until cancelled."""
         while True:

@@ -149,9 +149,12 @@ class HttpRoutes:
         if request.path not in handlers or (not is_read and request.method != "POST"):
             known = {*plain, *self._reads} if is_read else self._writes
             raise BadRequestError(HTTPStatus.NOT_FOUND, f"expected one of {', '.join(known)}, got {request.path:.100}")
-        if not is_read:
-            logger.info("HTTP: %s by %s: %r", request.path, request.client, request.body[:500])
-        return _json(await handlers[request.path](request, trusted))
+        if is_read:
+            return _json(await handlers[request.path](request, trusted))
+        logger.info("HTTP: %s by %s: %r", request.path, request.client, request.body[:500])
+        outcome = await handlers[request.path](request, trusted)
+        self.poller.refresh()
+        return _json(outcome)
 
     # --- dashboard, health checks and metrics ---------------------------------------------------------------------
 
