@@ -180,7 +180,7 @@ def test_enter_twice_retries_once_and_the_attempts_go_on(scene, browser):
     picture(browser, "attempts")
 
 
-def test_an_attempt_that_ends_after_its_retry_is_not_the_latest(scene, browser):
+def test_an_attempt_that_ends_after_its_retry_is_not_the_latest(scene, browser, command):
     gate = scene.folder / "overtaken"
     (parent,) = scene.send("shop.parent", str(gate))
     child = scene.outcome(parent)
@@ -193,7 +193,14 @@ def test_an_attempt_that_ends_after_its_retry_is_not_the_latest(scene, browser):
     browser.evaluate(f"location.hash = 'task/id={child}'")
     wait_for_text(browser, "attempts", "Attempt 2")
     assert "State\nFailed" in browser.evaluate(text_of("task-facts"))
-    wait_until(lambda: [each.number for each in scene.client.history("shop.overtaken")] == [2, 1], 40.0)
+
+    def stored_numbers():
+        runs = json.loads(command("history", child, "--json")[1])["runs"]
+        return [run["attempt"] for run in runs if run["arguments"]]  # the nodes remember none
+
+    wait_until(lambda: len(stored_numbers()) == 2, 40.0)
+    assert stored_numbers() == [1, 2]
+    assert json.loads(command("task", child, "--json")[1])["attempt"] == 2
 
 
 def test_a_terminated_task_changes_its_row(scene, browser):
@@ -257,7 +264,7 @@ def test_rows_can_be_told_apart_on_a_phone(scene, browser):
     (failed,) = scene.send("green.late", 1)
     scene.outcome(failed)
     (running,) = scene.send("shop.hang", 1)
-    (delayed,) = scene.send("shop.hang", 1, countdown=300)
+    (delayed,) = scene.fill("shop.hang", 1, countdown=300)  # RabbitMQ cannot list those that it delays
     browser.resize(390, 800)
     for view, table, text in (
         ("tasks", "found", failed[:8]),
