@@ -23,6 +23,7 @@ pytestmark = pytest.mark.full
 
 GROUP = "KeyError in green.early"
 ENVIRON = {"KIND": "own"}
+TO_WORKER = ("-d", node("worker"))
 HEADERS = {"X-Greenworker-Token": TOKEN, "Content-Type": "application/json"}
 
 
@@ -68,8 +69,9 @@ def command(scene, tab, capsys):
     """A function that runs a command, and returns its exit code, its output and its errors."""
 
     def run(*words):
+        timeout = "20s" if "-d" in words else "5s"  # without -d, all of it is spent
         capsys.readouterr()
-        code, output = run_in_process(scene.folder, *words, "-C", str(scene.folder / "client.ini"), "--timeout", "3s")
+        code, output = run_in_process(scene.folder, *words, "-C", str(scene.folder / "client.ini"), "-t", timeout)
         return code, output, capsys.readouterr().err
 
     return run
@@ -221,11 +223,11 @@ def test_a_task_that_catches_everything_is_said_to_run_on(scene, browser, comman
         assert f"kill -9 {note['pid']}" in browser.evaluate(text_of("question-more"))
         picture(browser, "still-running")
         for words in ("terminate", task_id), ("terminate_task", "shop.stub*"):
-            code, _, errors = command("control", *words)
+            code, _, errors = command("control", *words, *TO_WORKER)
             assert code == 1 and f"shop.stubborn[{task_id}] is still running on {node('worker')}" in errors
         (ordinary,) = scene.send("shop.hang", 1)
         scene.wait_notes(1, ordinary)
-        assert command("control", "terminate", ordinary)[::2] == (0, "")
+        assert command("control", "terminate", ordinary, *TO_WORKER)[::2] == (0, "")
     finally:
         gate.touch()
 
@@ -238,7 +240,7 @@ def test_revoking_a_shortened_id_says_that_it_matches_nothing(scene, command):
     assert f"has the id {task_id[:8]}. It is the start of {task_id}" in errors
     assert "has the id never-sent" in errors
     assert task_id not in scene.client.control.inspect(node("worker"), 20.0).revoked()
-    assert command("control", "revoke", task_id, "terminate=yes")[::2] == (0, "")
+    assert command("control", "revoke", task_id, "terminate=yes", *TO_WORKER)[::2] == (0, "")
 
 
 def test_a_pause_is_stored_for_a_worker_that_is_down(scene, browser, command):

@@ -25,7 +25,7 @@ def test_errors_delayed_tasks_search_and_pausing(request: pytest.FixtureRequest,
     failed = shop.send("fail", "no stock")
     shop.wait_for(failed, "FAILURE")
     shop.wait_for(shop.send("retry", 1800), "SCHEDULED")
-    with shop.scene.celery_worker("old", "-Q", "mail"), Browser(shop.scene.folder / "browser") as browser:
+    with shop.scene.celery_worker("old", "-Q", "mail") as old, Browser(shop.scene.folder / "browser") as browser:
 
         def wait_for(view: str, text: str, action: str = "") -> None:
             browser.evaluate(action or f"location.hash = '{view}'")
@@ -43,3 +43,11 @@ def test_errors_delayed_tasks_search_and_pausing(request: pytest.FixtureRequest,
         wait_for("overview", "mail")
         buttons = "[...document.querySelectorAll('#overview-view button')].filter(each => each.innerText == 'Pause')"
         browser.wait_for(f"{buttons}.length == 1 && {buttons}[0].ariaLabel != 'Pause mail'")
+
+        gate = shop.scene.folder / "gate"
+        held = shop.send("held", str(gate), queue="mail")
+        shop.scene.wait_notes(1, held)
+        done = shop.run("control", "revoke", held, "unsent", "-d", "old@lab", "--timeout", "20s")
+        gate.touch()
+        assert "has the id unsent" in done.stderr and held not in done.stderr
+        assert "complete_ids" not in old.output, "Celery logs a traceback for a command that it lacks"

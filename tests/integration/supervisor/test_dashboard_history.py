@@ -86,6 +86,11 @@ def test_a_mistyped_key_is_found_or_gets_a_hint(browser, field, typed, shown):
     assert "shop.order" not in browser.evaluate(text_of("found"))
 
 
+def test_the_command_line_refuses_spaces_in_a_key(shop):
+    done = shop.run("history", "--key", "customer = acme")
+    assert done.returncode == 64 and "without spaces around the =" in done.stderr
+
+
 def test_keys_are_hidden_without_the_token(shop, browser):
     shop.wait_for(shop.send("webhook", "initech"), "SUCCESS")
     listed = browser.wait_for(

@@ -84,3 +84,10 @@ def test_changes_require_token_json_and_same_origin(headers: dict[str, str], exp
 def test_changes_are_forbidden_when_no_token_is_configured() -> None:
     assert outcome(LOCAL, "/pause", JSON, "POST", None) == 403
     assert outcome(LOCAL, "/status", WITH_TOKEN, token=None) == 401
+
+
+@pytest.mark.parametrize(("last", "encoding"), [("\u201d", "utf-8"), ("\xe9", "utf-8"), ("\xe9", "latin-1")])
+def test_a_token_need_not_be_ascii(last: str, encoding: str) -> None:
+    headers = {"x-greenworker-token": f"{TOKEN}{last}".encode(encoding).decode("latin-1")}  # as the server reads it
+    assert outcome(PUBLIC, "/status", headers, token=TOKEN + last) == 200
+    assert outcome(PUBLIC, "/status", headers, token=f"{TOKEN}?") == 401

@@ -11,7 +11,7 @@ from greenworker.control.cluster import Change
 from greenworker.control.diagnosis.model import PROBLEM, RECENT, WARNING
 from greenworker.control.diagnosis.processes import SupervisorStatus, check_processes
 from greenworker.supervisor.web import roster
-from greenworker.supervisor.web.replies import describe_replies
+from greenworker.supervisor.web.replies import describe_replies, describe_revoke
 
 
 class Watch:
@@ -109,3 +109,17 @@ def test_nodes_without_the_queue_have_not_failed() -> None:
     assert describe_replies("pause", lacking, ["b"], is_stored=True) == (
         "No reply from b. A greenworker node applies the command when it returns"
     )
+
+
+@pytest.mark.parametrize(
+    ("found", "said"),
+    [
+        ({}, "so it will not start. No worker that replied was running it"),
+        ({"nodes": ["a"], "unconfirmed": ["a"]}, "It may still be running on a, which did not confirm its end"),
+        ({"replies": {"a": {"error": "cannot terminate"}}}, "not start again. Failed on a: cannot terminate"),
+    ],
+)
+def test_only_a_confirmed_end_is_called_a_termination(found: dict, said: str) -> None:
+    answer = {"replies": {}, "nodes": [], "unconfirmed": [], "still_running": [], **found}
+    text = describe_revoke(1, answer, [])
+    assert text.startswith("The task is revoked") and text.endswith(said)
