@@ -10,6 +10,7 @@ from tests.conftest import skip_or_fail
 from tests.support.monitoring import browser as browser_support
 from tests.support.monitoring.browser import Browser
 from tests.support.monitoring.diagnosis import Shop
+from tests.support.polling import wait_until
 from tests.support.scene import OpenScene
 
 TOKEN = "0123456789abcdef"
@@ -45,8 +46,8 @@ def test_errors_delayed_tasks_search_and_pausing(request: pytest.FixtureRequest,
         browser.wait_for(f"{buttons}.length == 1 && {buttons}[0].ariaLabel != 'Pause mail'")
 
         gate = shop.scene.folder / "gate"
-        held = shop.send("held", str(gate), queue="mail")
-        shop.scene.wait_notes(1, held)
+        held = shop.scene.celery.send_task("shop.held", [str(gate)], queue="mail").id
+        wait_until(lambda: shop.scene.client.control.inspect("old@lab", 20.0).active())
         done = shop.run("control", "revoke", held, "unsent", "-d", "old@lab", "--timeout", "20s")
         gate.touch()
         assert "has the id unsent" in done.stderr and held not in done.stderr
