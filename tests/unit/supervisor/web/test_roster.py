@@ -11,7 +11,7 @@ from greenworker.control.cluster import Change
 from greenworker.control.diagnosis.model import PROBLEM, RECENT, WARNING
 from greenworker.control.diagnosis.processes import SupervisorStatus, check_processes
 from greenworker.supervisor.web import roster
-from greenworker.supervisor.web.replies import describe_replies
+from greenworker.supervisor.web.replies import describe_replies, describe_revoke
 
 
 class Watch:
@@ -103,7 +103,23 @@ def test_replies_are_put_into_words_with_errors_and_silent_nodes() -> None:
     )
 
 
-def test_nodes_without_the_queue_are_named_only_if_none_has_it() -> None:
+def test_nodes_without_the_queue_have_not_failed() -> None:
     lacking = {"a": {"error": "queue 'mail' is not consumed here; consumed queues: celery"}}
     assert describe_replies("pause", {**lacking, "b": {"ok": "paused"}}, []) == "paused (1 node)"
-    assert describe_replies("pause", lacking, []).startswith("Failed on a: queue 'mail' is not consumed here")
+    assert describe_replies("pause", lacking, ["b"], is_stored=True) == (
+        "No reply from b. A greenworker node applies the command when it returns"
+    )
+
+
+@pytest.mark.parametrize(
+    ("found", "said"),
+    [
+        ({}, "so it will not start. No worker that replied was running it"),
+        ({"nodes": ["a"], "unconfirmed": ["a"]}, "It may still be running on a, which did not confirm its end"),
+        ({"replies": {"a": {"error": "cannot terminate"}}}, "not start again. Failed on a: cannot terminate"),
+    ],
+)
+def test_only_a_confirmed_end_is_called_a_termination(found: dict, said: str) -> None:
+    answer = {"replies": {}, "nodes": [], "unconfirmed": [], "still_running": [], **found}
+    text = describe_revoke(1, answer, [])
+    assert text.startswith("The task is revoked") and text.endswith(said)
