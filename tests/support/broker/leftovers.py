@@ -9,21 +9,21 @@ from collections.abc import Callable, Iterable
 import pytest
 import redis
 
-LEARNED = re.compile(r"greenworker[.:]learned[.:][0-9a-f]{8}")
+KEEPERS_QUEUE = re.compile(r"celery_delayed_keeper\.[0-9a-f]{8}")
 
 
 def leftovers(request: pytest.FixtureRequest, url: str, *, lasting: bool = False) -> Callable[[], set[str]]:
     """Return a function that lists a virtual host's queues or a Redis database's keys. ``lasting`` omits keys with a
-    TTL. The store of what workers have learned is meant to stay, and may appear at any time, so it is left out.
+    TTL. The queue for the workers' token (broker/amqp/keeper) appears at any time and expires, so it is left out.
     """
     vhost = url.rpartition("/")[2]
     if url.startswith("amqp"):
         server = request.getfixturevalue("rabbitmq_session")
         names = f'[binary_to_list(element(4, amqqueue:get_name(Q))) || Q <- rabbit_amqqueue:list(<<"{vhost}">>)].'
-        return lambda: _without_learned(json.loads(server.evaluate(names)))
+        return lambda: _without_keepers_queue(json.loads(server.evaluate(names)))
     client = redis.Redis.from_url(url)
-    return lambda: _without_learned(key.decode() for key in client.scan_iter() if not lasting or client.ttl(key) == -1)
+    return lambda: {key.decode() for key in client.scan_iter() if not lasting or client.ttl(key) == -1}
 
 
-def _without_learned(names: Iterable[str]) -> set[str]:
-    return {name for name in names if not LEARNED.fullmatch(name)}
+def _without_keepers_queue(names: Iterable[str]) -> set[str]:
+    return {name for name in names if not KEEPERS_QUEUE.fullmatch(name)}
