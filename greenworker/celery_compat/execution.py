@@ -57,7 +57,8 @@ from greenworker.execution.outcome import (
     TimedOut,
 )
 from greenworker.execution.request import Request
-from greenworker.execution.settlement import RESULT_LOST, UNSENDABLE, Operation, Settler, log_unsent_links
+from greenworker.execution.sequences import Operation
+from greenworker.execution.settlement import RESULT_LOST, UNSENDABLE, Settler, log_unsent_links
 from greenworker.execution.subprocesses import kill_subprocesses
 from greenworker.pool.base import Run
 from greenworker.protocol.dead_letters import UNKNOWN

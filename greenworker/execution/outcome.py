@@ -1,7 +1,7 @@
 """The possible outcomes of a run, as data for the code that stores, reports, logs or retries it.
 
 Each has a ``state``, named as in Celery, and either a ``value`` or an ``error`` with its ``traceback``. The table in
-settlement.py says what happens to the message.
+disposal.py says what happens to the message.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 ``Settler.settle`` and ``Settler._complete`` hold the whole sequence, top to bottom:
 
-1. Decide. Run the ``on_outcome`` hooks, look up the outcome in ``RULES`` and build the task's links. Hand a
+1. Decide. Run the ``on_outcome`` hooks, look up the outcome in ``disposal`` and build the task's links. Hand a
    failure to ``keep_failed``, for which no later step waits.
 2. Store the result. If the task is a part of a chord, count it (chords.py).
 3. Notify middleware (the ``after_store`` hooks), which sends the task's event.
@@ -14,18 +14,16 @@ Rules:
 
 * A step starts only after the previous one is confirmed, so a crash at any point leads to a redelivery, never to a lost
   result or link.
-* No slot waits for the result store or the broker. Steps that would wait are written as generators that yield an
-  ``Operation``; ``_run`` starts it and resumes the generator in the thread that completes it. Code after a ``yield``
-  must therefore not block.
+* No slot waits for the result store or the broker. Steps that would wait are written as generators (``sequences``), so
+  code after a ``yield`` must not block.
 * A message that was acked early, when its task started, ignores any later settlement (``Delivery.settle``).
 """
 
 from __future__ import annotations
 
 import dataclasses
-import enum
 import logging
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextvars import Context, copy_context
 from functools import partial
 from typing import Any
@@ -35,7 +33,7 @@ from greenworker.app.retries import retry_message
 from greenworker.app.send.unique import release_lock
 from greenworker.base.clock import Clock, Timer
 from greenworker.broker.dead_letters import DeadLetters
-from greenworker.broker.delivery import Delivery, QueueSpec, Settlement
+from greenworker.broker.delivery import Delivery, Settlement
 from greenworker.broker.limits.store import is_ordered_queue
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Addition, Fate, Replacer
@@ -46,40 +44,32 @@ from greenworker.errors import (
     NotRegistered,
     ResultsError,
     StateFolderError,
-    TaskLostError,
     WorkerLostError,
 )
 from greenworker.execution.chords import AppChords, Chords, is_part
+from greenworker.execution.disposal import RULES, Disposal, needs_copy, report_lost
 from greenworker.execution.inflight import SUCCEEDED
-from greenworker.execution.ledger import DELAYED_HEADER, Ledger
+from greenworker.execution.ledger import Ledger
 from greenworker.execution.links import Link, LinkBuilder, abandoned_by, as_message, children, later_tasks
 from greenworker.execution.middleware.base import MiddlewareStack
+from greenworker.execution.moves import Moves
 from greenworker.execution.outcome import (
     Failed,
-    Ignored,
     Outcome,
     Rejected,
-    Requeued,
     Retried,
-    Revoked,
     Succeeded,
-    TimedOut,
 )
 from greenworker.execution.request import Move, Request, Stage
+from greenworker.execution.sequences import Operation, Steps, await_redelivery, run_sequence
 from greenworker.protocol.attempts import attempt_number
 from greenworker.protocol.dead_letters import CRASHED, REJECTED, UNKNOWN
-from greenworker.protocol.debounce import DEBOUNCED
 from greenworker.protocol.message import TaskMessage, as_sent
 from greenworker.protocol.redelivery import as_first_delivery
 from greenworker.protocol.results import FAILURE, READY_STATES, RETRY, ResultMeta
-from greenworker.protocol.waiting import mark_waiting
 
 logger = logging.getLogger(__name__)
 
-
-# Starts background work, and calls its argument when that is done
-type Operation = Callable[[Callable[..., None]], None]
-type Steps[T] = Generator[Operation, Any, T]
 
 RESULT_LOST = "The task succeeded, but its worker exited before the result was stored."
 
@@ -88,30 +78,6 @@ UNSENDABLE = (
     "the message that should replace the task's own cannot be sent: it cannot be encoded, or is larger than the broker "
     "allows; see the worker's log for details"
 )
-
-
-class Disposal(enum.Enum):
-    """What happens to the message."""
-
-    ACK = "ack"
-    RETRY = "publish the retry, then ack"
-    REJECT = "dead-letter or requeue, as the task asked"
-    REQUEUE = "requeue"
-    REPUBLISH = "publish a copy, because it was acked early or has stopped at a checkpoint"
-    LOST = "cannot be requeued, because it was acked early"
-
-
-# For each outcome: the disposal with a late ack, and with an early ack.
-RULES: Mapping[type[Outcome], tuple[Disposal, Disposal]] = {
-    Succeeded: (Disposal.ACK, Disposal.ACK),
-    Failed: (Disposal.ACK, Disposal.ACK),
-    TimedOut: (Disposal.ACK, Disposal.ACK),
-    Retried: (Disposal.RETRY, Disposal.RETRY),
-    Revoked: (Disposal.ACK, Disposal.ACK),
-    Ignored: (Disposal.ACK, Disposal.ACK),
-    Rejected: (Disposal.REJECT, Disposal.LOST),
-    Requeued: (Disposal.REQUEUE, Disposal.LOST),
-}
 
 
 class Settler:
@@ -144,34 +110,42 @@ class Settler:
         self._clock = clock
         self._middleware = middleware
         self._chords = self.open_chords()
+        self.moves = Moves(ledger, clock, middleware, self._give_up_move)
         # Called with each outcome other than a success after which the message is gone. Neither blocks nor raises.
         self.keep_failed: Callable[[Request, Outcome], None] = lambda request, outcome: None
         links.on_unsent = self._count_unsent
 
     # --- the sequence -------------------------------------------------------------------------------------------
 
-    def settle(self, request: Request, outcome: Outcome) -> None:
+    def settle(self, request: Request, outcome: Outcome) -> None:  # noqa: PLR0912 - a helper costs every task a call
         """Start the sequence for a request in stage FINISHED. It may complete after this returns.
 
         Call this from a slot or at shutdown, never from the consumer loop: step 1 runs user code and may block.
         """
         # 1. Decide.
         request.runtime = self._clock.monotonic() - request.started_at
-        hooks = self._middleware.returned if request.returned else self._middleware.new
+        hooks = self._middleware.new
+        if request.returned:
+            hooks = self._middleware.returned
         succeeded = type(outcome) is Succeeded
-        outcome_hooks = hooks.on_success if succeeded else hooks.on_outcome
+        outcome_hooks = hooks.on_outcome
+        if succeeded:
+            outcome_hooks = hooks.on_success
         for hook in outcome_hooks:
             hook(request, outcome)
-        late, early = RULES[type(outcome)]
+
+        disposal, after_early_ack = RULES[type(outcome)]
         acked = request.delivery.settled is not None
-        disposal = early if acked else late
-        if not succeeded and _needs_copy(outcome, acked=acked):
+        if acked:
+            disposal = after_early_ack
+        if not succeeded and needs_copy(outcome, acked=acked):
             disposal = Disposal.REPUBLISH
         elif disposal is Disposal.LOST:
-            outcome = _report_lost(request, outcome)
+            outcome = report_lost(request, outcome)
             disposal = Disposal.ACK
         if not succeeded and disposal is Disposal.ACK:
             self.keep_failed(request, outcome)
+
         links: Sequence[Link] = ()
         if request.message.linked:
             links = self._links.of(request, outcome)
@@ -196,7 +170,7 @@ class Settler:
                 return
             except EncodeError:
                 pass  # step 2 gets the same error, and handles it
-        _run(self._complete(request, outcome, disposal, write_result, links))
+        run_sequence(self._complete(request, outcome, disposal, write_result, links))
 
     def _complete(
         self,
@@ -231,7 +205,9 @@ class Settler:
 
     def _complete_fast(self, request: Request, outcome: Outcome) -> None:
         """Run steps 3, 5 and 6 for a message that only needs an ack."""
-        hooks = self._middleware.returned if request.returned else self._middleware.new
+        hooks = self._middleware.new
+        if request.returned:
+            hooks = self._middleware.returned
         for hook in hooks.after_store:
             hook(request, outcome)
         request.settle(Settlement.ACK)
@@ -266,10 +242,13 @@ class Settler:
 
     def _meta(self, request: Request, outcome: Outcome) -> ResultMeta:
         state = outcome.result_state
-        error = outcome.error
         assert state is not None
-        result = outcome.value if error is None else error
-        done_at = None if state == RETRY else self._clock.utcnow()
+        result = outcome.value
+        if outcome.error is not None:
+            result = outcome.error
+        done_at = None
+        if state != RETRY:  # which is not the task's end
+            done_at = self._clock.utcnow()
         return ResultMeta.of(request.message, state, result, traceback=outcome.traceback or None, date_done=done_at)
 
     def _store_encode_error(
@@ -291,7 +270,9 @@ class Settler:
         return outcome, links
 
     def _count_parts(self, request: Request, outcome: Outcome, context: Context) -> Steps[None]:
-        result = outcome.value if outcome.error is None else outcome.error
+        result = outcome.value
+        if outcome.error is not None:
+            result = outcome.error
         for task in self.parts(request, outcome):
             yield partial(self._count, task, outcome.result_state, result, context)
 
@@ -315,7 +296,9 @@ class Settler:
     # --- step 3: notify middleware ------------------------------------------------------------------------------
 
     def _notify(self, request: Request, outcome: Outcome) -> None:
-        hooks = self._middleware.returned if request.returned else self._middleware.new
+        hooks = self._middleware.new
+        if request.returned:
+            hooks = self._middleware.returned
         for hook in hooks.after_store:
             hook(request, outcome)
 
@@ -363,7 +346,7 @@ class Settler:
                 entry = Replacement(delivery, link.outgoing)
             fate = yield partial(self._replacer.put, entry)
             if fate is Fate.DROPPED:
-                waited = yield from self._await_redelivery(request, delivery)
+                waited = yield from await_redelivery(request, delivery, self._ledger, self._clock)
                 links = [dataclasses.replace(each, outgoing=each.outgoing.later(waited)) for each in links]
                 continue
             if fate is Fate.UNSENDABLE:
@@ -403,22 +386,8 @@ class Settler:
                 return replacement
             if fate is not Fate.DROPPED:
                 return None
-            waited = yield from self._await_redelivery(request, replacement.delivery)
+            waited = yield from await_redelivery(request, replacement.delivery, self._ledger, self._clock)
             outgoing = outgoing.later(waited)
-
-    def _await_redelivery(self, request: Request, lost: Delivery) -> Steps[float]:
-        """Wait until the broker redelivers a message whose connection was lost. Return the seconds waited.
-
-        If another worker receives the message instead, the sequence is never resumed: that worker runs the task.
-        """
-
-        def wait(resume: Callable[[], None]) -> None:
-            if not self._ledger.await_redelivery(request, lost, resume):
-                resume()
-
-        since = self._clock.monotonic()
-        yield wait
-        return self._clock.monotonic() - since
 
     def _fail(self, request: Request, exc: Exception) -> Steps[None]:
         """Repeat steps 2 and 3 with a failure, for a request whose replacement message cannot be sent."""
@@ -431,6 +400,11 @@ class Settler:
             yield from self._store_encode_error(request, failed, (), error)
         yield from self._count_parts(request, failed, Context())
         self._notify(request, failed)
+
+    def _give_up_move(self, request: Request) -> Steps[None]:
+        yield from self._fail(request, EncodeError(UNSENDABLE))
+        request.settle(Settlement.ACK)
+        self._release(request)
 
     # --- step 6: release ----------------------------------------------------------------------------------------
 
@@ -518,70 +492,6 @@ class Settler:
         release_lock(self.app, delivery.envelope)
         self._dead_letters.dead_letter(delivery, kind, reason)
 
-    def move_request(self, request: Request, outgoing: Outgoing, mover: Replacer, done: Callable[[Fate], None]) -> None:
-        """Move a request that has not run back to the broker as ``outgoing``: parked, or to a side queue.
-
-        ``done``, which must not block, is called if the move is published or refused. In the latter case, the request
-        is unsettled and still in the ledger.
-        """
-        _run(self._move_request(request, outgoing, mover, done))
-
-    def _move_request(
-        self, request: Request, outgoing: Outgoing, mover: Replacer, done: Callable[[Fate], None]
-    ) -> Steps[None]:
-        while True:
-            self._notify_moved(outgoing)
-            is_unchanged = not (outgoing.delay and DEBOUNCED in outgoing.envelope.headers)
-            replacement = Replacement(request.delivery, outgoing, moves=is_unchanged, parks=True)
-            fate = yield partial(mover.put, replacement)
-            if fate is not Fate.DROPPED:
-                break
-            waited = yield from self._await_redelivery(request, replacement.delivery)
-            outgoing = outgoing.later(waited)
-        if fate is Fate.UNSENDABLE:
-            yield from self._fail(request, EncodeError(UNSENDABLE))
-            request.settle(Settlement.ACK)
-            self._release(request)
-            return
-        if fate is Fate.PUBLISHED:
-            request.settle(Settlement.ACK)  # in case the message was redelivered meanwhile
-            # ``_release`` would count it as finished, but the message will come back, perhaps marked as redelivered.
-            self._ledger.remove(request)
-            self._remember_move(replacement)
-        done(fate)
-
-    def move(self, delivery: Delivery, queue: QueueSpec, mover: Replacer, done: Callable[[Fate], None]) -> None:
-        """Move a message to the side queue ``queue``, without decoding it. ``done`` is as in ``move_request``."""
-        _run(self._move(delivery, queue, mover, done))
-
-    def _move(self, delivery: Delivery, queue: QueueSpec, mover: Replacer, done: Callable[[Fate], None]) -> Steps[None]:
-        envelope = delivery.envelope
-        self._ledger.move(delivery, envelope.headers)
-        outgoing = Outgoing(mark_waiting(as_sent(envelope), self._clock.utcnow().timestamp()), queue.name, queue=queue)
-        self._notify_moved(outgoing)
-        replacement = Replacement(delivery, outgoing, moves=True, parks=True)
-        fate = yield partial(mover.put, replacement)
-        if fate is Fate.PUBLISHED:
-            self._remember_move(replacement)
-        elif fate is Fate.UNSENDABLE:
-            delivery.requeue()  # it comes back marked as redelivered, and is decoded then
-        self._ledger.end_move(delivery)
-        if fate in (Fate.PUBLISHED, Fate.REFUSED):
-            done(fate)
-
-    def _notify_moved(self, outgoing: Outgoing) -> None:
-        for hook in self._middleware.returned.on_moved:
-            hook(outgoing)
-
-    def _remember_move(self, replacement: Replacement) -> None:
-        delivery = replacement.delivery
-        if delivery.settled is not Settlement.ACK:
-            return
-        envelope = delivery.envelope
-        if replacement.outgoing.delay and DELAYED_HEADER in envelope.headers:
-            return  # it was parked before, so its copy cannot be told apart from this delivery once it is due
-        self._ledger.remember_move(delivery, envelope, self._clock.monotonic())
-
 
 def log_unstorable(request: Request, exc: EncodeError) -> None:
     """Log that a task's result cannot be encoded."""
@@ -597,7 +507,13 @@ def log_unsent_links(request: Request) -> None:
     """Log the tasks that were to follow a success, if its worker has stopped before they were certainly sent."""
     message = request.message
     signatures = [*(message.callbacks or ()), *reversed(message.chain or ()), message.chord]
-    names = [f"{task.task}[{task.id}]" if task.id else task.task for task in map(as_message, filter(None, signatures))]
+    names = []
+    for signature in filter(None, signatures):
+        task = as_message(signature)
+        if task.id:
+            names.append(f"{task.task}[{task.id}]")
+        else:
+            names.append(task.task)
     if names:
         logger.error(
             "Task %s succeeded, but its worker stopped, so what follows it may not have been sent: %s. No errback is "
@@ -605,47 +521,3 @@ def log_unsent_links(request: Request) -> None:
             request,
             ", ".join(names),
         )
-
-
-def _needs_copy(outcome: Outcome, *, acked: bool) -> bool:
-    """Return whether the task runs again as a copy of its message.
-
-    After a checkpoint, a redelivery would look like a crash, and count towards a quorum queue's delivery limit.
-    """
-    if not isinstance(outcome, Requeued):
-        return False
-    if outcome.at_checkpoint:
-        return True
-    return outcome.terminated and acked
-
-
-def _report_lost(request: Request, outcome: Outcome) -> Outcome:
-    """Log that an early-acked message cannot be requeued. Return the outcome to store."""
-    logger.error("Task %s was acked when it started, so its message cannot be requeued and is lost", request)
-    return failure_if_lost(request, outcome)
-
-
-def failure_if_lost(request: Request, outcome: Outcome) -> Outcome:
-    """Return ``outcome``, or a failure if it would requeue a message that is already acked."""
-    if isinstance(outcome, Requeued) and request.delivery.settled is not None and not _needs_copy(outcome, acked=True):
-        return Failed(TaskLostError("the worker stopped while it ran"), "")
-    return outcome
-
-
-def _run(steps: Steps[None], value: Any = None, error: EncodeError | None = None) -> None:
-    """Run ``steps`` to its next ``yield`` and start the yielded operation, whose callback resumes it.
-
-    The ``yield`` returns the callback's argument, or raises the operation's EncodeError. The operation starts only
-    after the generator is suspended, so it may call back at once, or from another thread.
-    """
-    try:
-        if error is None:
-            operation = steps.send(value)
-        else:
-            operation = steps.throw(error)
-    except StopIteration:
-        return
-    try:
-        operation(partial(_run, steps))
-    except EncodeError as exc:
-        _run(steps, error=exc)

@@ -53,7 +53,7 @@ class WorkerLimits:
         self.side_queues = SideQueues(
             worker.settings,
             mover=Mover(worker.app.publisher, has_alarms=driver_class_for(worker.settings.broker.url[0]).has_alarms),
-            settler=settler,
+            moves=settler.moves,
             ledger=worker.ledger,
             consumer=lambda: worker.consumer,
             queues=worker.queues,

@@ -21,11 +21,11 @@ from greenworker.app.task_keys import label_of, named_keys
 from greenworker.broker.delivery import Delivery
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import MalformedMessage, NotRegistered, UnsignedMessage
+from greenworker.execution.disposal import failure_if_lost
 from greenworker.execution.links import abandoned_by, later_tasks
 from greenworker.execution.middleware.base import Middleware
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded
 from greenworker.execution.request import Request
-from greenworker.execution.settlement import failure_if_lost
 from greenworker.protocol.attempts import EARLIER_ATTEMPTS, attempt_number
 from greenworker.protocol.display import RemoteValue, bounded_text, error_message, safe_str, shorten
 from greenworker.protocol.message import TaskMessage
@@ -43,6 +43,12 @@ MAX_IDS = 10  # the latest task ids that a group of failures lists
 MAX_RESULT_CHARS = 200  # of a longer string, or an integer with more bits than this, only the type is kept
 MAX_ERROR_CHARS = 500  # the name and the message of an exception are each shortened to this
 MAX_TRACEBACK_CHARS = 4_000  # of a longer traceback, the end is kept
+
+# Positions in a PastTask, because successes are kept as plain tuples
+_ID = 0
+_NAME = 1
+_AT = 5
+_RUNTIME = 6
 
 _SMALL = frozenset({type(None), bool, float})  # the types whose values are never large
 
@@ -84,7 +90,8 @@ class TaskHistory(Middleware):
     """The latest tasks in each state, oldest first. Any thread may use it: appends and copies are atomic."""
 
     def __init__(self, tasks: Iterable[Task] = ()) -> None:
-        self._keys = {task.name: keys for task in tasks if (keys := named_keys(task))}
+        all_keys = {task.name: named_keys(task) for task in tasks}
+        self._keys = {name: keys for name, keys in all_keys.items() if keys}
         self._successes: deque[tuple[Any, ...]] = deque(maxlen=MAX_SUCCESSES)  # the first fields of PastTask
         self._others: dict[str, deque[PastTask]] = {}
         self._bodies: deque[PastTask] = deque(maxlen=MAX_OTHERS)
@@ -106,6 +113,7 @@ class TaskHistory(Middleware):
             if message.linked and outcome.result_state in (FAILURE, REVOKED):
                 self._add_followers(message, abandoned_by(message, outcome), past._replace(state=outcome.result_state))
             return
+
         value = outcome.value
         kind = type(value)
         is_small = (
@@ -114,10 +122,15 @@ class TaskHistory(Middleware):
             or (kind is str and len(value) <= MAX_RESULT_CHARS)
         )
         if not is_small:
-            value = value.summary(MAX_RESULT_CHARS) if kind is RemoteValue else kind
+            if kind is RemoteValue:
+                value = value.summary(MAX_RESULT_CHARS)
+            else:
+                value = kind
         name = request.task.name
         queue = request.delivery.queue
-        keys = self.keys_of(request) if self._keys else ()
+        keys: tuple[str, ...] = ()
+        if self._keys:
+            keys = self.keys_of(request)
         attempt = message.retries + 1
         if EARLIER_ATTEMPTS in message.headers:  # the others are spared the call
             attempt = attempt_number(message.retries, message.headers)
@@ -128,10 +141,15 @@ class TaskHistory(Middleware):
     def on_refused(
         self, delivery: Delivery, message: TaskMessage | None, exc: MalformedMessage | NotRegistered
     ) -> None:
-        headers = delivery.envelope.headers
-        task_id, name = (message.id, message.task) if message else (headers.get("id"), headers.get("task"))
-        if isinstance(exc, UnsignedMessage) or not (isinstance(task_id, str) and isinstance(name, str)):
+        if isinstance(exc, UnsignedMessage):
             return  # an untrusted sender must not be able to forge a task's end
+        task_id = delivery.envelope.headers.get("id")
+        name = delivery.envelope.headers.get("task")
+        if message:
+            task_id = message.id
+            name = message.task
+        if not (isinstance(task_id, str) and isinstance(name, str)):
+            return
         past = PastTask(task_id, name, delivery.queue, REJECTED, 1, time.time(), exception=type(exc).__name__)
         self._add_never_run(past._replace(error=shorten(mask_error(safe_str(exc)), MAX_ERROR_CHARS)), message)
         if message is not None:
@@ -141,9 +159,11 @@ class TaskHistory(Middleware):
         """Record the tasks that will not run because of ``cause``: its ``chain``, and the bodies of their chords."""
         error = shorten(f"not run, because task {cause.id} ended with {cause.exception}", MAX_ERROR_CHARS)
         follower = PastTask("", "", "", cause.state, 1, cause.at, parent=cause.id, error=error)
-        for task in later_tasks(message.chain or (), with_headers=True) if chain else ():
-            self._add_never_run(follower._replace(id=task.id, name=task.task, exception=cause.exception))
-        parts = [message, *chain]
+        if chain:
+            for task in later_tasks(message.chain or (), with_headers=True):
+                self._add_never_run(follower._replace(id=task.id, name=task.task, exception=cause.exception))
+
+        parts = [message, *chain]  # it grows, because a chord's body may itself be a part of another chord
         while parts:
             part = parts.pop()
             if part.chord and part.group not in self._failed_chords:
@@ -169,8 +189,10 @@ class TaskHistory(Middleware):
         task_id = headers.get("id")
         name = headers.get("task")
         retries = headers.get("retries")
+        if not isinstance(retries, int):
+            retries = 0
         if outgoing.delay and isinstance(task_id, str) and isinstance(name, str):  # protocol 1 has no headers
-            attempt = attempt_number(retries if isinstance(retries, int) else 0, headers)
+            attempt = attempt_number(retries, headers)
             self._add(PastTask(task_id, name, outgoing.routing_key, SCHEDULED, attempt, now, due=now + outgoing.delay))
 
     def _add(self, task: PastTask) -> None:
@@ -180,14 +202,14 @@ class TaskHistory(Middleware):
         """Yield the tasks that match ``search``, in no particular order."""
         states: list[deque[Any]] = [self._successes, *self._others.copy().values(), self._never_run]
         for rows in states:
-            yield from (PastTask(*row) for row in rows.copy() if matches(search, row[0], row[1]))
+            yield from (PastTask(*row) for row in rows.copy() if matches(search, row[_ID], row[_NAME]))
 
     def ended_since(self, moment: float) -> Iterator[tuple[Any, ...]]:
         """Yield the first fields of the tasks that have ended after a Unix time, in no particular order."""
         others = (rows for state, rows in self._others.copy().items() if state != SCHEDULED)
         states: list[deque[Any]] = [self._successes, *others]
         for rows in states:
-            yield from takewhile(lambda row: row[5] > moment, reversed(rows.copy()))
+            yield from takewhile(lambda row: row[_AT] > moment, reversed(rows.copy()))
 
     def chord_bodies(self, task_id: str) -> list[PastTask]:
         """Return the entries for a chord's body, if parts of the chord have ended here."""
@@ -197,7 +219,7 @@ class TaskHistory(Middleware):
         """Return the mean run time of the recent successes, by task name."""
         runtimes: dict[str, list[float]] = {}
         for row in self._successes.copy():
-            runtimes.setdefault(row[1], []).append(row[6])
+            runtimes.setdefault(row[_NAME], []).append(row[_RUNTIME])
         return {name: sum(times) / len(times) for name, times in runtimes.items()}
 
     def failures(self) -> list[dict[str, Any]]:
@@ -208,19 +230,29 @@ class TaskHistory(Middleware):
                 groups.setdefault((task.name, state, task.exception), []).append(task)
         if not groups:
             return []
-        succeeded_at = {row[1]: row[5] for row in self._successes.copy()}  # by task name, the time of its last success
-        described: list[dict[str, Any]] = [
-            {
-                **{key: getattr(tasks[-1], key) for key in ("name", "state", "exception", "error", "traceback", "at")},
-                "count": len(tasks),
-                "streak": sum(task.at > succeeded_at.get(name, 0.0) for task in tasks),  # since the last success
-                "first_at": tasks[0].at,
-                "ids": list(dict.fromkeys(task.id for task in reversed(tasks)))[:MAX_IDS],
-                "succeeded_at": succeeded_at.get(name),
-            }
-            for (name, _, _), tasks in groups.items()
-        ]
+        last_success = {row[_NAME]: row[_AT] for row in self._successes.copy()}
+        described = [_describe_failures(tasks, last_success.get(name)) for (name, _, _), tasks in groups.items()]
         return sorted(described, key=lambda group: -group["at"])
+
+
+def _describe_failures(tasks: list[PastTask], succeeded_at: float | None) -> dict[str, Any]:
+    """``tasks`` are of one name, oldest first, and ``succeeded_at`` is the time of that name's last success."""
+    latest = tasks[-1]
+    since_success = [task for task in tasks if task.at > (succeeded_at or 0.0)]
+    ids = list(dict.fromkeys(task.id for task in reversed(tasks)))  # a task's retries have the same id
+    return {
+        "name": latest.name,
+        "state": latest.state,
+        "exception": latest.exception,
+        "error": latest.error,
+        "traceback": latest.traceback,
+        "at": latest.at,
+        "count": len(tasks),
+        "streak": len(since_success),
+        "first_at": tasks[0].at,
+        "ids": ids[:MAX_IDS],
+        "succeeded_at": succeeded_at,
+    }
 
 
 def matches(search: str, task_id: str, name: str) -> bool:
@@ -264,7 +296,9 @@ def unsuccessful(request: Request, outcome: Outcome, max_traceback_chars: int = 
             due = now + when
         else:
             due = now
-    runtime = request.runtime if was_timed(request) else None
+    runtime = None
+    if was_timed(request):
+        runtime = request.runtime
     call = MaskedCall(request.task.app, request.message)
     error_name = None
     error_text = None

@@ -13,6 +13,7 @@ from greenworker.broker.delivery import Delivery
 from greenworker.broker.events import EventDispatcher
 from greenworker.broker.results.store import ResultStore
 from greenworker.errors import MalformedMessage, NotRegistered
+from greenworker.execution.disposal import failure_if_lost
 from greenworker.execution.middleware.base import Hook, Middleware
 from greenworker.execution.outcome import (
     Failed,
@@ -26,7 +27,6 @@ from greenworker.execution.outcome import (
     TimedOut,
 )
 from greenworker.execution.request import Request
-from greenworker.execution.settlement import failure_if_lost
 from greenworker.protocol import events as texts
 from greenworker.protocol.display import bounded_repr, safe_str, shorten
 from greenworker.protocol.message import TaskMessage

@@ -109,7 +109,7 @@ def make_side_queues(settler: Any, timer: Any, clock: Any, call_soon: Any, *, co
     """Return the side queues of a worker that consumes ``celery``. ``others`` override the remaining arguments."""
     defaults = {"settings": Settings(), "queues": {"celery": QueueSpec("celery")}, "mover": IdleMover(), "ledger": None}
     return SideQueues(
-        settler=settler, consumer=lambda: consumer, timer=timer, clock=clock, call_soon=call_soon, **defaults | others
+        moves=settler, consumer=lambda: consumer, timer=timer, clock=clock, call_soon=call_soon, **defaults | others
     )
 
 

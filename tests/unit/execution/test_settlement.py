@@ -14,6 +14,7 @@ from greenworker.broker.delivery import QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
 from greenworker.broker.replacer import Addition, Fate
 from greenworker.errors import NotRegistered, Retry
+from greenworker.execution.disposal import RULES
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
@@ -26,7 +27,6 @@ from greenworker.execution.outcome import (
     TimedOut,
 )
 from greenworker.execution.request import Move, Stage
-from greenworker.execution.settlement import RULES
 from greenworker.protocol.message import decode_task
 from greenworker.protocol.redelivery import RETURNED
 from greenworker.protocol.waiting import WAITING_SINCE
@@ -150,7 +150,7 @@ def test_rejected_message_is_dead_lettered_unchanged(bench: SettlerBench) -> Non
 def test_moved_message_is_stripped_of_broker_headers(bench: SettlerBench) -> None:
     sent = make_request(headers={"tenant": "a"}).delivery.envelope
     came = replace(sent, headers={**sent.headers, "x-death": [{}], "x-delivery-count": 3, "CC": ["elsewhere"]})
-    bench.settler.move(make_delivery(came, bench.source), QueueSpec("side"), bench.replacer, lambda fate: None)
+    bench.settler.moves.move(make_delivery(came, bench.source), QueueSpec("side"), bench.replacer, lambda fate: None)
     (replacement,) = bench.replacer.replacements
     moved = replacement.outgoing.envelope
     assert moved == replace(sent, headers={**sent.headers, WAITING_SINCE: moved.headers[WAITING_SINCE]})
@@ -264,7 +264,7 @@ def test_moved_message_does_not_count_as_finished(bench: SettlerBench) -> None:
     request.move(Move.SETTLE)
     told: list[bool] = []
     outgoing = Outgoing(request.delivery.envelope, "elsewhere")
-    bench.settler.move_request(request, outgoing, bench.replacer, lambda fate: told.append(True))
+    bench.settler.moves.move_request(request, outgoing, bench.replacer, lambda fate: told.append(True))
     bench.ledger.connection_lost(0.0)
     assert not bench.ledger.was_finished(request.identity)
     assert (bench.settlements, len(bench.ledger), told) == ([Settlement.ACK], 0, [True])
@@ -279,7 +279,7 @@ def test_parked_message_is_recognized_only_at_its_origin(bench: SettlerBench, pa
     request.delivery.content = when_due if parked_before else envelope
     bench.ledger.add(request)
     request.move(Move.SETTLE)
-    bench.settler.move_request(
+    bench.settler.moves.move_request(
         request, Outgoing(request.moved(), "celery", delay=60.0), bench.replacer, lambda fate: None
     )
     bench.ledger.connection_lost(0.0)

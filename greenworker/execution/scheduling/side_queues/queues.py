@@ -36,8 +36,8 @@ from greenworker.broker.publisher import Outgoing
 from greenworker.broker.purger import Purger, QueueUnavailableError
 from greenworker.broker.replacer import Fate
 from greenworker.execution.ledger import Ledger
+from greenworker.execution.moves import Moves
 from greenworker.execution.request import Request
-from greenworker.execution.settlement import Settler
 from greenworker.protocol.waiting import mark_waiting
 from greenworker.settings.model import Settings
 
@@ -70,7 +70,7 @@ class SideQueues:
         settings: Settings,
         *,
         mover: Mover,
-        settler: Settler,
+        moves: Moves,
         ledger: Ledger,
         consumer: Callable[[], SideConsumer],
         queues: Mapping[str, QueueSpec],
@@ -83,7 +83,7 @@ class SideQueues:
         self.mover = mover
         self.held: dict[SideQueue, deque[Delivery]] = {}  # none is empty; other threads may read the keys
         self._settings = settings
-        self._settler = settler
+        self._moves = moves
         self._ledger = ledger
         self._timer = timer
         self._consumer = consumer
@@ -120,7 +120,7 @@ class SideQueues:
         if is_ordered_queue(side.name):
             envelope = without_priority(envelope)
         outgoing = Outgoing(envelope, queue.name, queue=queue)
-        self._settler.move_request(request, outgoing, self.mover, self._on_end(request, side, on_put))
+        self._moves.move_request(request, outgoing, self.mover, self._on_end(request, side, on_put))
         self._review_soon()
 
     def is_moving(self, side: SideQueue) -> bool:
@@ -130,12 +130,12 @@ class SideQueues:
 
     def put_unread(self, delivery: Delivery, side: SideQueue, on_put: Callable[[], None]) -> None:
         """Like ``put``, for a message that has not become a request."""
-        self._settler.move(delivery, self._spec(side), self.mover, self._on_end(delivery, side, on_put))
+        self._moves.move(delivery, self._spec(side), self.mover, self._on_end(delivery, side, on_put))
         self._review_soon()
 
     def put_back(self, request: Request, outgoing: Outgoing) -> None:
         """Move a request's message to its own queue, perhaps with a delay. If that is refused, deliver it again."""
-        self._settler.move_request(request, outgoing, self.mover, self._on_end(request, None, None))
+        self._moves.move_request(request, outgoing, self.mover, self._on_end(request, None, None))
         self._review_soon()
 
     def _on_end(

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from greenworker.errors import MalformedMessage, NotRegistered, Retry
+from greenworker.execution.disposal import RULES
 from greenworker.execution.outcome import (
     Failed,
     Ignored,
@@ -18,7 +19,6 @@ from greenworker.execution.outcome import (
     Succeeded,
     TimedOut,
 )
-from greenworker.execution.settlement import RULES
 from greenworker.protocol.message import decode_task
 from tests.support.execution.fakes import make_request
 from tests.support.execution.settling import SettlerBench
