@@ -46,8 +46,13 @@ class Record:
     starts: int = 0
 
 
+def _absolute(name: str) -> Path:
+    """A failure is recorded at once, while the test may still be in a directory of its own."""
+    return Path(name).absolute()
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--records", type=Path, help="the file with this commit's results")
+    parser.addoption("--records", type=_absolute, help="the file with this commit's results")
     parser.addoption("--resume", action="store_true")
     parser.addoption("--too-slow", action="store_true", help="select only the tests that were too slow")
     parser.addoption("--pending", action="store_true")

@@ -152,3 +152,10 @@ def test_results_belong_to_one_state_of_the_code(tmp_path):
     assert len(set(revisions)) == 3
     (tmp_path / "module.py").unlink()
     assert revision(tmp_path) == revisions[0]
+
+
+def test_a_test_that_fails_in_another_directory_is_recorded(pytester, run):
+    pytester.makepyfile(test_it="def test_fails(monkeypatch, tmp_path): monkeypatch.chdir(tmp_path); assert False")
+    records = "--records=build/records.jsonl"
+    assert run(records).ret == pytest.ExitCode.TESTS_FAILED
+    run(records, "--pending").stdout.fnmatch_lines(["FAILED test_it.py::test_fails"])
