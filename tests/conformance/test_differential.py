@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import uuid
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
@@ -27,6 +28,7 @@ PROJECT = "tests.programs.differential.project"
 SEEDS = range(int(os.environ.get("DIFFERENTIAL_SEEDS", "6")))
 PROGRAMS = 30  # for each seed
 NODE = "node@lab"
+MARKER = "marker-"  # starts the ids of the tasks that only show how far a worker has read
 NAMED_POOLS = ("gevent", "eventlet", "threads")
 # By Celery's pool: the flags of the workers that must agree with it
 WORKERS = {
@@ -115,14 +117,30 @@ class Trial:
             is_queued = self.scene.waiting(self.client.conf.task_default_queue) > 0
             if is_queued or any(ask()[NODE] for ask in (inspect.scheduled, inspect.reserved, inspect.active)):
                 return False
+            self._wait_for_unread_messages()
         return before == (len(self.scene.journal.lines()), len(self._task_events()))
+
+    def _wait_for_unread_messages(self) -> None:
+        """Wait until the worker has run a task that was sent behind all others.
+
+        Neither the queue's length nor ``inspect`` shows the messages in the worker's socket. Celery's green pools leave
+        them there for long: with events on RabbitMQ, they pause for 0.1 s after each message.
+        """
+        marker = f"{MARKER}{uuid.uuid4()}"
+        self.client.send_task("celery.accumulate", task_id=marker, ignore_result=True)
+
+        def has_run() -> bool:
+            return any(each["type"] == "task-succeeded" and each["uuid"] == marker for each in self.monitor.events)
+
+        wait_until(has_run, 60.0, "the worker to read its messages", self._held)
 
     def _held(self) -> list[Any]:
         inspect = self.client.control.inspect([NODE], timeout=30.0)
         return [ask() for ask in (inspect.scheduled, inspect.reserved, inspect.active)]
 
     def _task_events(self) -> list[dict[str, Any]]:
-        return [event for event in self.monitor.events if event["type"].startswith("task-")]
+        events = [event for event in self.monitor.events if event["type"].startswith("task-")]
+        return [event for event in events if not event["uuid"].startswith(MARKER)]
 
     def _observations(self) -> Iterator[tuple[str, str, dict[str, str]]]:
         for line in self.scene.journal.lines():
@@ -132,6 +150,8 @@ class Trial:
         backend = self.client.backend
         for key in backend.client.scan_iter("celery-task-meta-*", count=1000):
             document = backend.decode(backend.client.get(key))
+            if document["task_id"].startswith(MARKER):
+                continue
             yield document["task_id"], "stored", _shown({**document, "hours": round(backend.client.ttl(key) / 3600)})
 
     def _facts(self) -> Facts:
