@@ -13,6 +13,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime, tzinfo
 from json.encoder import encode_basestring as json_string
 from pathlib import Path
 from types import FunctionType
@@ -30,6 +31,7 @@ OWN_LOGGERS = ("greenworker", "celery")  # including their children
 LIFECYCLE_LOGGERS = ("greenworker.cli", "greenworker.supervisor", "greenworker.worker.controller")
 OUTCOME_LOGGER = "celery.app.trace"
 RESET = "\033[0m"
+MACHINE_ZONE = "/etc/localtime"
 MAX_MESSAGE_CHARS = 1_000_000
 # A newline before what looks like the start of a record: a date and a time, perhaps after a colour or a bracket
 FALSE_START = re.compile(r"\n(?=(?:\x1b\[[0-9;]*m|[^\w\s]){0,20}\d{4}-\d\d-\d\d.\d\d:)")
@@ -242,9 +244,10 @@ class TextFormatter(_Formatter):
     def __init__(self, *, color: bool) -> None:
         super().__init__()
         self._color = color
+        _starting_zone()  # now, before the project is imported
 
     def format(self, record: logging.LogRecord) -> str:
-        at = f"{local_time(int(record.created))}.{int(record.created % 1 * 1000):03}"
+        at = f"{_text_time(int(record.created))}.{int(record.created % 1 * 1000):03}"
         message = self.message_of(record)
         if record.exc_info:
             message += f"\n{self.formatException(record.exc_info)}"
@@ -309,8 +312,31 @@ def _json_value(value: Any) -> str:
 
 @functools.lru_cache(1)
 def local_time(second: int) -> str:
-    """Return the date and time of a Unix time, as text logs show them."""
+    """Return the date and time of a Unix time in the process's present zone, as Celery's log format shows them."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(second))
+
+
+@functools.lru_cache(1)
+def _text_time(second: int) -> str:
+    return datetime.fromtimestamp(second, _starting_zone()).strftime("%Y-%m-%d %H:%M:%S")
+
+
+@functools.cache
+def _starting_zone() -> tzinfo | None:
+    """Return the time zone that this process has had at the first call.
+
+    Django changes the zone of the process that loads it. A supervisor never does, and shares its log with the workers.
+    """
+    from zoneinfo import ZoneInfo  # imported lazily: only text logs need it
+
+    name = os.environ.get("TZ", MACHINE_ZONE).removeprefix(":")
+    try:
+        if name.startswith("/"):
+            with Path(name).open("rb") as file:
+                return ZoneInfo.from_file(file)
+        return ZoneInfo(name)
+    except (OSError, ValueError, KeyError):  # no such file, or a rule such as JST-9, whose present offset has to do
+        return datetime.now().astimezone().tzinfo
 
 
 @functools.lru_cache(1)
