@@ -37,7 +37,7 @@ from greenworker.base.threads import Pacer
 from greenworker.base.units import MIB
 from greenworker.broker.connection import KOMBU_PREFIX, kombu_url
 from greenworker.broker.delivery import QueueSpec
-from greenworker.control import checkup
+from greenworker.control import arrival, checkup
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError, GreenworkerError, MalformedMessage, StateFolderError
 from greenworker.execution.middleware.history import SCHEDULED, PastTask, chord_body, matches
@@ -548,6 +548,18 @@ def deployment_facts(node: Node) -> Any:
 def vitals(node: Node) -> Any:
     """Report what the rules in ``diagnosis`` need to find stuck tasks, backlogs and leaks."""
     return node.vitals.report()
+
+
+@commands.command("inspect", internal=True)
+def trial_task(
+    node: Node,
+    invocation: Annotated[str, Argument(NAME, "the service's InvocationID in systemd")],
+    trial_id: Annotated[str, Argument(ID, "the id of the test task")],
+) -> Any:
+    """Look for the test task of ``service install``, if systemd has started this node as ``invocation``."""
+    if os.environ.get("INVOCATION_ID") != invocation:
+        return {"ok": "this node belongs to another service"}
+    return asdict(arrival.look_for_task(node.settings, trial_id))
 
 
 @commands.inspect

@@ -183,6 +183,10 @@ class InspectMethods:
         """Report what the rules in ``diagnosis`` need to find stuck tasks, backlogs and leaks."""
         return self.ask("vitals")
 
+    def trial_task(self, invocation: str, trial_id: str) -> Any:
+        """Look for the test task of ``service install``, if systemd has started this node as ``invocation``."""
+        return self.ask("trial_task", invocation=invocation, trial_id=trial_id)
+
     def memsample(self) -> Any:
         """Sample the memory usage, and record it for memdump."""
         return self.ask("memsample")
