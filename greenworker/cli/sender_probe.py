@@ -22,27 +22,48 @@ from greenworker.cli.senders import DOTENV, MARKER, SenderView
 from greenworker.errors import GreenworkerError
 from greenworker.settings.ini import read_files, read_ini
 from greenworker.settings.load import load_settings
+from greenworker.settings.model import Settings
 from greenworker.settings.state import has_shared_broker
 from greenworker.settings.urls import database_path
 
 
 def main() -> int:
     """Print a SenderView as JSON after MARKER, or an error on stderr. Return the exit code."""
-    parser = argparse.ArgumentParser()
-    parser.add_argument("-A", dest="app", default="")
-    parser.add_argument("--workdir", required=True)
-    parser.add_argument("--worker-environment-file")
+    parser = new_parser()
     parser.add_argument("--ping", type=float, metavar="SECONDS")
     flags = parser.parse_args()
     try:
-        enter_environment(sys.argv[1:])
-        os.chdir(flags.workdir)
+        enter_project(flags)
         view = _look(flags.app, flags.ping)
     except (GreenworkerError, OSError) as exc:
         print(exc, file=sys.stderr)
         return 1
     print(f"\n{MARKER}{json.dumps(asdict(view))}", flush=True)
     return 0
+
+
+def new_parser() -> argparse.ArgumentParser:
+    """Return a parser for the flags of ``senders.probe_arguments``."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("-A", dest="app", default="")
+    parser.add_argument("--workdir", required=True)
+    parser.add_argument("--worker-environment-file")
+    return parser
+
+
+def enter_project(flags: argparse.Namespace) -> None:
+    """Take the project's variables and directory. This may start the process again."""
+    enter_environment(sys.argv[1:])
+    os.chdir(flags.workdir)
+
+
+def load_as_sender(name: str) -> App:
+    """Import the project, and give it none of the service's settings."""
+    return load_project(app_name(_plain_settings(name)))
+
+
+def _plain_settings(name: str) -> Settings:
+    return load_settings(overrides={("worker", "app"): name}, environ={})
 
 
 def _look(name: str, ping_timeout: float | None) -> SenderView:
@@ -53,8 +74,8 @@ def _look(name: str, ping_timeout: float | None) -> SenderView:
             opened.add(os.path.realpath(str(arguments[0])))
 
     sys.addaudithook(note_open)
-    plain = load_settings(overrides={("worker", "app"): name}, environ={})
-    app = load_project(app_name(plain))
+    plain = _plain_settings(name)
+    app = load_as_sender(name)
     is_celery = hasattr(app, "celery")
     settings = app.use_settings(plain) if is_celery else app.settings  # Celery's senders read none of our settings
     config = os.path.abspath(app.config_file) if app.config_file else None  # noqa: PTH100 - it removes ".."

@@ -49,10 +49,15 @@ class SenderView:
     nodes: list[str]  # those that have answered on its broker, if they were asked
 
 
-def probe_arguments(app: str | None, directory: str, environment_file: str | None) -> list[str]:
-    """Return the arguments with which Python runs ``sender_probe``."""
-    arguments = ["-P", "-m", PROBE, "-A", app or "", "--workdir", directory]
+def probe_arguments(app: str | None, directory: str, environment_file: str | None, module: str = PROBE) -> list[str]:
+    """Return the arguments with which Python runs ``sender_probe``, or another ``module`` that takes its flags."""
+    arguments = ["-P", "-m", module, "-A", app or "", "--workdir", directory]
     return [*arguments, "--worker-environment-file", environment_file] if environment_file else arguments
+
+
+def sender_environment(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return a command's variables without those that lead to the service's settings."""
+    return {name: value for name, value in without_variables(environ).items() if name != CONFIG_VARIABLE}
 
 
 def read_view(done: subprocess.CompletedProcess[str]) -> SenderView:
@@ -109,11 +114,10 @@ def _check_group(settings: Settings) -> Iterator[Finding]:
 def _probe(settings: Settings, environ: Mapping[str, str], *more: str) -> SenderView:
     worker = settings.worker
     command = [sys.executable, *probe_arguments(worker.app, str(worker.directory), worker.environment_file), *more]
-    own = {name: value for name, value in without_variables(environ).items() if name != CONFIG_VARIABLE}
     try:
         done = subprocess.run(
             command,
-            env=own,
+            env=sender_environment(environ),
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

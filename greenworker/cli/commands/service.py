@@ -29,7 +29,7 @@ DESCRIPTION = """\
 Run "service install NAME" with sudo in the project's directory, and add the worker's flags. It installs the service
 greenworker@NAME, starts it, and enables it at boot. The service uses this virtual environment and this directory, and
 runs as the directory's owner. The flags go into /etc/greenworker/NAME.ini, which other commands read with -C NAME.
-At the end, it checks that the tasks which the project sends reach the service.
+At the end, it sends a test task as the project would, and checks that the service accepts it.
 
 A second run adds its flags to the earlier ones, and reloads the service. It never replaces an edited file.
 

@@ -5,16 +5,18 @@ from __future__ import annotations
 import json
 import shlex
 import sys
+from collections.abc import Sequence
 
 from greenworker.app.own_service import find_service
 from greenworker.app.project import Checkout
 from greenworker.cli import senders
+from greenworker.cli.installer import trial
 from greenworker.cli.installer.plan import ServicePlan
-from greenworker.cli.installer.processes import run_as_service
+from greenworker.cli.installer.processes import run_as_service, unit_state
 from greenworker.cli.installer.texts import program
 from greenworker.cli.output import print_stderr
 from greenworker.cli.senders import SenderView
-from greenworker.control.diagnosis.model import OK
+from greenworker.control.diagnosis.model import OK, UNKNOWN, Finding
 from greenworker.errors import EXIT_OK, EXIT_UNAVAILABLE, GreenworkerError
 from greenworker.settings.environment_file import read_variables
 from greenworker.settings.ini import read_file
@@ -66,24 +68,32 @@ def _note_waiting_tasks(plan: ServicePlan, view: SenderView) -> None:
 
 
 def prove(plan: ServicePlan, timeout: float) -> int:
-    """Print what the doctor finds about the project's senders, and return the exit code."""
+    """Print what the doctor finds about the project's senders and their test task, and return the exit code."""
     command = [*program(), "doctor", "--json", "--timeout", REPLY_TIMEOUT, "-C", str(plan.ini_file)]
-    done = run_as_service(plan, command, {}, timeout)
+    command += ["--trial-for", unit_state(plan.unit_name).invocation]
+    done = run_as_service(plan, command, {}, timeout + senders.PROBE_TIMEOUT)  # the test task has a limit of its own
     start = done.stdout.rfind('{"commands": ')  # the project may print too
     try:
-        findings = json.JSONDecoder().raw_decode(done.stdout, max(start, 0))[0]["findings"]
+        rows = json.JSONDecoder().raw_decode(done.stdout, max(start, 0))[0]["findings"]
     except (ValueError, KeyError):
         print_stderr(f"Cannot check that the project's tasks reach the service:\n{done.stderr.rstrip()}")
         return EXIT_UNAVAILABLE
+    return _print_findings([Finding(row["level"], row["check"], row["text"], row["fix"]) for row in rows])
+
+
+def _print_findings(findings: Sequence[Finding]) -> int:
+    successes = []
     code = EXIT_OK
     for finding in findings:
-        if finding["check"] == senders.DOTENV_CHECK:
-            print_stderr(f"Note: {finding['text']}: {finding['fix']}")
-        elif finding["check"] == senders.CHECK and finding["level"] == OK:
-            print(f"{finding['text']}.", flush=True)
-        elif finding["check"] == senders.CHECK:
-            print_stderr(
-                f"But the project's tasks may wait for ever. {finding['text']}.\nTo fix that, {finding['fix']}"
-            )
+        is_about_senders = finding.check in (senders.CHECK, trial.CHECK)
+        if finding.check == senders.DOTENV_CHECK or (is_about_senders and finding.level == UNKNOWN):
+            print_stderr(f"Note: {finding.text}: {finding.fix}")
+        elif is_about_senders and finding.level == OK:
+            successes.append(finding.text)
+        elif is_about_senders:
+            print_stderr(f"But the project's tasks may never run. {finding.text}.\nTo fix that, {finding.fix}")
             code = EXIT_UNAVAILABLE
+    if code == EXIT_OK:  # beside a failure, "the tasks reach the broker" would mislead
+        for text in successes:
+            print(f"{text}.", flush=True)
     return code
