@@ -19,6 +19,7 @@ from greenworker.broker.connection import LoginRefusedError
 from greenworker.broker.drivers import make_driver
 from greenworker.broker.health import ServerHealth
 from greenworker.cli import deployment, doctor_report, next_step
+from greenworker.cli.installer.trial import run_trial
 from greenworker.cli.next_step import Proposal
 from greenworker.cli.output import one_line
 from greenworker.cli.project import client_app, default_queue_warnings
@@ -68,6 +69,7 @@ examples:
 def configure(parser: argparse.ArgumentParser) -> None:
     write_help = "write the proposed settings to a new INI file, and print the worker's command line with it"
     parser.add_argument("--write", metavar="FILE", type=lambda name: Path(name).absolute(), help=write_help)
+    parser.add_argument("--trial-for", metavar="INVOCATION", help=argparse.SUPPRESS)  # for service install
     deployment.add_flags(parser)
 
 
@@ -79,6 +81,8 @@ def run(namespace: argparse.Namespace) -> int:
     found, findings = _diagnose(app, namespace)
     findings = [_for_report(each, flags) for each in findings]
     findings += check_senders(app.settings, found.nodes, environ, namespace.timeout)
+    if namespace.trial_for is not None:
+        findings += run_trial(app, findings, list(found.facts), namespace.trial_for, environ)
     findings.sort(key=lambda finding: LEVELS.index(finding.level))
     tasks = summarize_tasks(found)
     proposals = next_step.propose(found, tasks, findings)
