@@ -21,6 +21,8 @@ LoadCredential=key:/etc/shop/key
 RuntimeDirectory=shop
 TimeoutStopSec=10min
 Nice=5
+CPUQuota=150%
+MemoryMax=1G
 ExecStartPre=/bin/true
 ExecStart=$celery -A proj worker \$OPTS
 END
@@ -37,6 +39,8 @@ unit celery-missing <<END
 EnvironmentFile=/nowhere
 ExecStart=$celery -A proj worker
 END
+mkdir /etc/systemd/system/celery-plain.service.d
+printf '[Service]\nMemoryMax=\n' >/etc/systemd/system/celery-plain.service.d/more-memory.conf
 systemctl daemon-reload
 cd /root
 
@@ -51,9 +55,11 @@ echo "a running script: $(from script) $(setting queues /etc/greenworker/script.
 systemctl stop celery-script greenworker@script
 
 echo "plain: $(from plain) $(said 'lines of celery-plain.service: ExecStartPre=\.')"
+echo "its test task: $(said 'service has accepted it')"
 eval "$(sed -n "s/.*Stop Celery's worker: *//p" /last | sed 's/sudo //g')" 2>/dev/null
 echo "the old unit: $(state celery-plain ActiveState)"
 echo "its settings: $(setting shutdown_timeout /etc/greenworker/plain.ini) $(setting queues /etc/greenworker/plain.ini) $(state greenworker@plain Nice)"
+echo "its limits: $(state greenworker@plain CPUQuotaPerSecUSec) $(state greenworker@plain MemoryMax)"
 echo "its slots: $(says greenworker@plain "pool .*, $(nproc) slots" && echo "as in Celery")"
 echo "its variables: $(call plain variables SENDER CELERYD_REGION DATA LINES)"
 echo "its files: $(call plain read KEY_FILE)"

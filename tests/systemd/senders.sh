@@ -11,16 +11,21 @@ start_redis
 project celery celery
 echo KEY=1 >.env
 echo "celery: $(install celery -A proj -Q celery,mail) $(said 'consumes their default queue') $(web www-data)"
+echo "its test task: $(said 'service has accepted it')"
 echo "unread .env: $(said 'reads /srv/celery/.env')"
 echo "another queue: $(install celery -Q mail) $(said 'default queue is celery.*-Q celery,mail')"
 echo "another broker: $(install celery -Q celery -b redis://127.0.0.1:7391/2) $(said '7391/1, but the service reads.*7391/2')"
 echo "the doctor: $(shown greenworker doctor -C celery -t 3) $(said 'senders.*7391/1')"
 echo "another name of the broker: $(install celery -b redis://localhost:7391/1 --environment-file .env) $(said 'reads /srv')"
-systemctl stop greenworker@celery
+echo "another prefix: $(install celery -b redis://127.0.0.1:7391/1 --broker-global-keyprefix shop:) $(said "the service's is 'shop:'") $(said 'tasks reach')"
+echo "a key: $(install signed -A proj -c 2 --processes 2 --security-keys $(printf %064d 0)) $(said 'refuses it (not signed')"
+echo "left behind: $(redis-cli -p 7391 -n 1 --scan | grep -c -e greenworker.install -e dead)"
+systemctl stop greenworker@celery greenworker@signed
 
 project django django
 as alice $venv/bin/python manage.py shell -c 'from shop.tasks import add; add.enqueue(1, 1)' >/dev/null 2>&1
 echo "django: $(install django) $(said 'default queue, default') $(cp /last /notes && view alice)"
+echo "its test task in Django: $(grep -c 'service has accepted it' /notes)"
 echo "its concurrency: $(grep '^concurrency' /etc/greenworker/django.ini)"
 runuser -u alice -- $(sed -n 's/.*for a while, as alice: //p' /notes) >/drained 2>&1 &
 until_ grep -qs 'add.*succeeded' /drained && echo "a task from before: has run"
@@ -34,7 +39,7 @@ echo "more at once: $(install django -c 100) $(install django) $(grep '^concurre
 systemctl stop greenworker@django
 
 project own own
-echo "own app: $(install own -A proj) $(web alice)"
+echo "own app: $(install own -A proj) $(said 'service has accepted it') $(web alice)"
 echo "a second service: $(install second -A proj) $(said 'own/broker.db, but the service reads') $(web alice)"
 systemctl stop greenworker@second
 echo "a broker as a flag: $(install own -b redis://127.0.0.1:7391/3 --result-backend redis://127.0.0.1:7391/3) $(web alice)"

@@ -46,6 +46,8 @@ def test_the_variables_are_those_that_systemd_gives(told: dict[str, str]) -> Non
 
 def test_the_service_works_alike_once_the_old_unit_has_stopped(told: dict[str, str]) -> None:
     assert told["plain"] == "0 said"
+    assert told["its test task"] == "said"
+    assert told["its limits"] == "1.500000s infinity"
     assert told["the old unit"] == "inactive"
     assert told["its settings"] == "10m celery,mail 5"
     assert told["its slots"] == "as in Celery"

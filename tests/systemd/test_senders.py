@@ -34,7 +34,7 @@ def told(request: pytest.FixtureRequest, output: str) -> dict[str, str]:
 
 def test_one_command_serves_each_kind_of_project(told: dict[str, str]) -> None:
     assert told["celery"] == told["django"] == "0 said 5"
-    assert told["own app"] == "0 5"
+    assert told["own app"] == "0 said 5"
     assert told["other brokers"] == "0"
 
 
@@ -47,6 +47,14 @@ def test_the_installation_and_the_doctor_say_what_differs(told: dict[str, str]) 
     assert told["another queue"] == told["another broker"] == "69 said"
     assert told["the doctor"] == "1 said"
     assert told["a second service"] == "69 said 5"
+
+
+def test_a_test_task_finds_what_equal_urls_hide(told: dict[str, str]) -> None:
+    assert told["its test task"] == "said"
+    assert told["its test task in Django"] == "1"
+    assert told["another prefix"] == "69 said not said"
+    assert told["a key"] == "69 said"
+    assert told["left behind"] == "0"
 
 
 def test_a_broker_may_have_two_names(told: dict[str, str]) -> None:
