@@ -1,7 +1,7 @@
 """Prints the replies to a remote-control command: in one table if all are short, otherwise node by node.
 
 The layout depends on the shape of the reply, not on the command, so that custom commands look good too. There are
-layouts for Celery-style tasks and queues, where tasks run, uniform records, lists, mappings and text.
+layouts for Celery-style tasks and queues, where tasks run, services, uniform records, lists, mappings and text.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from greenworker.app.masking import HasTasks, mask_arguments
 from greenworker.app.remote.commands import NO_COMMAND
 from greenworker.cli.output import escape_control_chars
 from greenworker.cli.terminal import Console, Group, Renderable, Table, Text, multiline
+from greenworker.control.diagnosis.limit_terms import host_terms, pause_text
 
 MAX_LINE_CHARS = 100  # longest reply that fits in the table of all nodes
 MIN_WIDTH_FOR_ARGUMENTS = 100  # minimum terminal width for showing task arguments
@@ -25,6 +26,8 @@ NO_WRAP_FIELDS = frozenset({"id", "age", "host"})  # fields that are never wrapp
 WRAPPED_WIDTHS = {"tasks": 30, "reason": 50}  # columns that suffice for the fields that wrap well
 CHILD_FIELDS = ("children", "max_children", "busy", "waiting")  # shown above the tasks
 PLACES = {"green_tasks": "green", "tasks": "children"}  # the keys of ``inspect isolation``
+# The fields of ``inspect services`` that are worded below its table
+LIMIT_FIELDS = {"reason", "limit", "running_scope", "rate_limit", "rate_scope", "pause_seconds", "pause_reason"}
 DIGITS = 4  # decimal places; more would be noise, as in a node's CPU times
 
 
@@ -93,6 +96,8 @@ def render_reply(reply: Any, width: int) -> Renderable:
     if reply and isinstance(reply, list) and all(map(_is_queue, reply)):
         return _queue_table(reply)
     records = _records(reply)
+    if records and records[0].keys() >= {"host", *LIMIT_FIELDS}:
+        return _services(records, width)
     if records:
         return _record_table(records, width)
     if isinstance(reply, Mapping):
@@ -184,6 +189,22 @@ def _record_table(records: Sequence[Mapping[str, Any]], width: int) -> Renderabl
             indent = 0 if name == "stack" else 2  # a stack has its own
             parts.append(Group(multiline(text_of(group[0][name])), "", indent=indent))
     return Group(*parts)
+
+
+def _services(rows: Sequence[Mapping[str, Any]], width: int) -> Renderable:
+    """Render the figures of the hosts, and below them the limits of those that have any."""
+    figures = _short_table([name for name in rows[0] if name not in LIMIT_FIELDS], rows, width)
+    limited = [row for row in rows if row["reason"]]
+    if not limited:
+        return figures
+    limits = Table("Host", "Section", "Limit")
+    limits.columns[0].no_wrap = True
+    for row in limited:
+        lines = [Text(term) for term in host_terms(row)]
+        if pause := pause_text(row["pause_seconds"], row["pause_reason"]):
+            lines.append(Text(pause, "yellow"))
+        limits.add_row(row["host"], row["reason"], Group(*lines))
+    return Group(figures, "", limits)
 
 
 def _short_table(names: Sequence[str], records: Sequence[Mapping[str, Any]], width: int) -> Renderable:

@@ -514,8 +514,10 @@ def services(node: Node) -> Any:
     The reply has the 20 busiest hosts, and the ten that have failed most often in a row. For each, it has the ``tasks``
     that call it, the calls ``running`` now, the ``seconds`` of a recent call, ``calls_per_minute``,
     ``refusals_per_minute``, all ``refusals`` so far, and the ``failures`` of any kind with the ``last_failure``. Under
-    ``[host PATTERN]``, it has that section as its ``reason``, the ``limit`` of its ``max_running``, the calls that are
-    ``waiting``, and the ``wait_seconds`` of a recent one. Celery nodes do not support this command.
+    ``[host PATTERN]``, it has that section as its ``reason``, the ``limit`` of its ``max_running`` with its
+    ``running_scope``, its ``rate_limit`` with its ``rate_scope``, the calls that are ``waiting``, and the
+    ``wait_seconds`` of a recent one. While no call may start, it has the remaining ``pause_seconds``, and the
+    ``pause_reason`` "Retry-After" or "quota". Celery nodes do not support this command.
     """
     return node.scheduler.statistics.services()
 

@@ -223,6 +223,7 @@ class Vitals:
             "outages": self._outages(now),
             "failing_hosts": self._failing_hosts(now),
             "host_waits": self._node.scheduler.statistics.host_waits.report(),
+            "services": self._node.scheduler.statistics.services(),
             "has_limit_store": self.has_limit_store,
             "lost_nodes": {name: now - at for name, at in node.cluster.members.lost_since(now - LOST_PERIOD).items()},
         }

@@ -340,6 +340,7 @@ class Execution:
         statistics = make_statistics(self._worker, self.limits.scheduler_lock)
         if self.host_limits is not None:
             statistics.host_waits = self.host_limits.arbiter.waits
+            statistics.host_status = self.host_limits.arbiter.status
         return statistics
 
     def _make_host_limits(self) -> HostLimits | None:

@@ -58,6 +58,10 @@ class QuotaRate(Rate):
     def memory(self) -> float:
         return max(quota.period + margin(quota) for quota in self.quotas)
 
+    def used_up_for(self, now: float) -> float:
+        seconds = self.full_until - now
+        return seconds if seconds > self.interval + HORIZON else 0.0
+
     def delay(self, now: float, waiting: int) -> float:
         return self.delay_for(now, self._ones, itertools.repeat(self._ones), waiting)
 

@@ -52,6 +52,10 @@ class Rate:
         """The seconds after its last start from which a new Rate would behave the same."""
         return self.burst * self.interval
 
+    def used_up_for(self, now: float) -> float:
+        """Return the seconds for which a quota is known to be used up. The pause between two starts does not count."""
+        return 0.0
+
     def delay(self, now: float, waiting: int) -> float:
         """Return the seconds until the next of ``waiting`` tasks may start, or 0 or less if it may now."""
         raise NotImplementedError

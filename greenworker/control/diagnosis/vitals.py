@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from greenworker.base.records import record
 from greenworker.base.resources import STARVED
@@ -150,6 +150,7 @@ class NodeVitals:
     swallowed: Mapping[str, Refusals] = field(default_factory=dict)
     failing_hosts: FailingHosts = field(default_factory=FailingHosts)
     host_waits: Mapping[str, HostWait] = field(default_factory=dict)
+    services: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)  # as in ``inspect services``
     lost_nodes: Mapping[str, float] = field(default_factory=dict)  # how long ago it began to miss their heartbeats
 
     @property

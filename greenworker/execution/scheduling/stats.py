@@ -6,7 +6,7 @@ import math
 import threading
 from collections import deque
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from greenworker.base.clock import Clock
 from greenworker.base.observations import CallEnded, Earlier, Observation, ReceiverFailed, ResultAwaited
@@ -23,6 +23,9 @@ from greenworker.execution.scheduling.tally import RunTally
 from greenworker.execution.scheduling.waits import RATE, Wait
 from greenworker.pool.slots import JobRun
 
+if TYPE_CHECKING:
+    from greenworker.broker.limits.calls.status import HostStatus
+
 BATCH_TIME = 0.02  # seconds of CPU time that a batch of starts should take: see execution/scheduling/pacer
 WAIT_LIFETIME = 0.5  # seconds for which a gate's answer counts as the reason; it is renewed while it holds
 # A rate limit counts as the reason for waiting if it holds tasks for more than this share of the time. A generous rate
@@ -37,7 +40,11 @@ POOL_MEMORY = 20
 # A task name counts as waiting for other tasks' results until its running tasks, and this many more, have ended.
 RESULT_MEMORY = 20
 MAX_OBSERVATIONS = 100_000  # bounds the observations from native threads that wait for the hub's thread to apply them
-NO_WAITS = {"waiting": 0, "wait_seconds": None, "limit": None, "reason": ""}  # see HostWaits
+NO_WAITS = {"waiting": 0, "wait_seconds": None}  # see HostWaits
+NO_LIMITS = {  # see HostStatus
+    **dict.fromkeys(("limit", "running_scope", "rate_limit", "rate_scope", "pause_seconds", "pause_reason")),
+    "reason": "",
+}
 
 
 class TaskStats:
@@ -162,6 +169,7 @@ class Statistics(Middleware):
         self.connection_users: set[str] = set()  # the names that have used the database or waited for a pool
         self.hub_thread = threading.get_native_id() if is_green else None
         self.host_waits = HostWaits()  # a worker with [host PATTERN] replaces it with its own
+        self.host_status: HostStatus | None = None  # such a worker also sets this
         self.samples = False  # whether it is enough to observe some of a busy name's runs; set by the worker
         self._now = clock.monotonic
         self._observations: deque[tuple[TaskRun, Observation, float]] = deque(maxlen=MAX_OBSERVATIONS)
@@ -172,13 +180,16 @@ class Statistics(Middleware):
         return stats
 
     def services(self) -> dict[str, dict[str, Any]]:
-        """Return what has been observed of the busiest hosts that tasks call, and the waits for their limits."""
+        """Return what has been observed of the busiest hosts that tasks call, with their limits and the waits."""
         waits = self.host_waits.report()
+        limited = [*waits, *self.host_waits.named_hosts()]
         with self.lock:
             self.apply_observations()
-            rows = self.calls.services(self._now(), also=waits, count_runs=lambda task: self.by_name[task].running)
+            rows = self.calls.services(self._now(), also=limited, count_runs=lambda task: self.by_name[task].running)
         for host, row in rows.items():
-            row.update(waits.get(host, NO_WAITS))
+            row.update(NO_WAITS | NO_LIMITS | waits.get(host, {}))
+            if self.host_status is not None:
+                row.update(self.host_status.describe(host))
         return rows
 
     # --- during a run -----------------------------------------------------------------------------------------------

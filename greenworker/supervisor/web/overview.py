@@ -29,6 +29,7 @@ from greenworker.protocol.metrics import LENGTH, MAX_SERIES, OTHER, TaskNumbers,
 from greenworker.protocol.results import FAILURE
 from greenworker.service.ipc import REPORT_INTERVAL
 from greenworker.supervisor.web.fleet import Fleet, reason_for, visible
+from greenworker.supervisor.web.services import sum_services
 
 if TYPE_CHECKING:
     from greenworker.supervisor.child import Child
@@ -359,16 +360,17 @@ class Overview:
         }
 
     def services(self) -> list[dict[str, Any]]:
-        """Return the busiest hosts that tasks call, summed over the workers: see ``inspect services``."""
-        by_host: dict[str, list[Mapping[str, Any]]] = {}
-        for child in self.workers:
-            for host, row in child.metrics.get("services", {}).items():
-                by_host.setdefault(host, []).append(row)
-        return [_service(host, rows) for host, rows in list(by_host.items())[:MAX_SERIES]]
+        """Return the busiest hosts that tasks call, summed over all nodes. Our workers' own reports are newer."""
+        own = set(map(name_of, self.workers))
+        others = [node.services for name, node in self.fleet.observed.vitals.items() if name not in own]
+        return sum_services([*self._own_services(), *others])
+
+    def _own_services(self) -> list[Mapping[str, Mapping[str, Any]]]:
+        return [child.metrics.get("services", {}) for child in self.workers]
 
     def measured_services(self) -> list[dict[str, Any]]:
         """Return those that may label a metric. A crawler's busiest hosts keep changing, and each would be a series."""
-        services = self.services()
+        services = sum_services(self._own_services())  # whoever reads the metrics adds up the supervisors
         for each in services:
             if len(self._measured_hosts) < MAX_SERIES:
                 self._measured_hosts.add(each["host"])
@@ -471,24 +473,6 @@ def _without_lines(node: NodeVitals) -> NodeVitals:
         for name, task in node.tasks.items()
     }
     return replace(node, tasks=tasks)
-
-
-def _service(host: str, rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    seconds = [row["seconds"] for row in rows if row["seconds"] is not None]
-    return {
-        "host": host,
-        "tasks": sorted({task for row in rows for task in row["tasks"]}),
-        **{
-            key: sum(row[key] for row in rows)
-            for key in ("running", "calls_per_minute", "refusals_per_minute", "refusals", "failures", "waiting")
-        },
-        "wait_seconds": max(filter(None, (row["wait_seconds"] for row in rows)), default=None),
-        "last_failure": max(rows, key=lambda row: row["failures"])["last_failure"],
-        "seconds": sum(seconds) / len(seconds) if seconds else None,
-        # All processes of a worker have the same section, and share its limit.
-        "limit": max(filter(None, (row["limit"] for row in rows)), default=None),
-        "reason": max(row["reason"] for row in rows),
-    }
 
 
 def _task(name: str, all_time: TaskNumbers, recent: TaskNumbers, running: int) -> dict[str, Any]:

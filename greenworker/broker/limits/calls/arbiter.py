@@ -27,6 +27,7 @@ from greenworker.broker.limits.calls.holds import Hold
 from greenworker.broker.limits.calls.line import Call, Line
 from greenworker.broker.limits.calls.link import ChildLink
 from greenworker.broker.limits.calls.rules import HostLimit, HostRules
+from greenworker.broker.limits.calls.status import HostStatus
 from greenworker.broker.limits.calls.store_requests import StoreRequests
 from greenworker.broker.limits.calls.unread import POLL_INTERVAL, RUN_ENDED
 from greenworker.broker.limits.calls.waits import HostWaits
@@ -66,6 +67,7 @@ class Arbiter:
         self._jobs: deque[Job] = deque()
         self._is_woken = False
         self._lines: dict[LineKey, Line] = {}
+        self.status = HostStatus(rules, self._lines, self.backlog)
         self._changed: set[Line] = set()
         self._timers = LineTimers()
         self._calls: dict[ChildLink | None, dict[int, Call]] = {None: {}}  # by caller; None is this process

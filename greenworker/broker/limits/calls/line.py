@@ -121,6 +121,10 @@ class Line:
         """Return the call that has waited longest."""
         return next(iter(self._only_for_rate or self._waiting), None)
 
+    def waiting(self) -> list[Call]:
+        """Return the calls that wait. Any thread may ask."""
+        return [*self._only_for_rate, *self._waiting]
+
     def _free_places(self) -> float:
         return (self._count if self.permits is None else self.permits.held) - self._places_taken
 
@@ -150,5 +154,7 @@ class Line:
         if any(each is not None and each.is_asking for each in (self.permits, self._held_up)):
             return False
         if self.hold is not None and now < self.hold.until:
+            return False
+        if self.rate is not None and self.rate.used_up_for(now):  # a new one could not tell that to HostStatus
             return False
         return self.rate is None or now > self._started_at + self.rate.memory

@@ -38,7 +38,7 @@ class _Waits:
 
 
 class HostWaits:
-    """The arbiter's thread writes it. Any thread may call the last two methods."""
+    """The arbiter's thread writes it. Any thread may call the last three methods."""
 
     def __init__(self) -> None:
         self._hosts: dict[str, _Waits] = {}
@@ -73,6 +73,10 @@ class HostWaits:
         mean = waits.total_seconds / max(1, waits.calls)
         is_limiting = mean > notable or (waits.waiting and present["wait_seconds"] > notable)
         return present["reason"] if is_limiting else None
+
+    def named_hosts(self) -> list[str]:
+        """Return some hosts that have been called and have a section of their own, however long ago."""
+        return [host for host, each in self._hosts.copy().items() if each.limit.is_named][:MAX_LISTED]
 
     def report(self) -> dict[str, dict[str, Any]]:
         """Describe the hosts with the worst waits."""

@@ -1,0 +1,39 @@
+"""Words limits and their pauses, in the same way for ``inspect services`` and the dashboard."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from greenworker.control.diagnosis.model import span
+
+SCOPES = {False: "in each worker", True: "across all workers"}  # by whether the scope is the cluster
+QUOTA = "quota"
+PAUSES = {QUOTA: "its quota is used up", "Retry-After": "it has asked for a pause (Retry-After)"}
+
+
+def running_terms(count: int, *, is_shared: bool) -> str:
+    return f"{count:,} at once {SCOPES[is_shared]}"
+
+
+def rate_terms(rates: object, *, is_shared: bool) -> str:
+    return f"{rates} {SCOPES[is_shared]}"
+
+
+def host_terms(row: Mapping[str, Any]) -> list[str]:
+    """Word the limits in a row of ``inspect services``. An older worker's row has only ``limit``."""
+    terms = []
+    if row.get("running_scope"):
+        terms.append(running_terms(row["limit"], is_shared=row["running_scope"] == "cluster"))
+    elif row.get("limit"):
+        terms.append(f"{row['limit']:,} at once")
+    if row.get("rate_limit"):
+        terms.append(rate_terms(row["rate_limit"], is_shared=row["rate_scope"] == "cluster"))
+    return terms
+
+
+def pause_text(seconds: float | None, reason: str | None) -> str:
+    """Word a pause, or return an empty string if there is none."""
+    if not (seconds and reason):
+        return ""
+    return f"Nothing starts for {span(max(1.0, seconds))}: {PAUSES.get(reason, reason)}"
