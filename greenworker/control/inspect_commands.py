@@ -37,6 +37,7 @@ from greenworker.base.threads import Pacer
 from greenworker.base.units import MIB
 from greenworker.broker.connection import KOMBU_PREFIX, kombu_url
 from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.limits.store import SideQueue
 from greenworker.control import checkup
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError, GreenworkerError, MalformedMessage, StateFolderError
@@ -407,6 +408,13 @@ def queue_overview(node: Node) -> Any:
 def key_counts(node: Node, side_queues: list[str] | None = None) -> Any:
     """Report the running and waiting tasks by key, for app/remote/backlog_by_key."""
     return node.key_counts.report(node.ledger.at(Stage.RUNNING, Stage.WAITING), side_queues or ())
+
+
+@commands.command("inspect", internal=True)
+def key_waits(node: Node, side_queues: list[str] | None = None) -> Any:
+    """Report what the side queues with these entries wait for, and their pace, for app/remote/vitals."""
+    sides = [SideQueue.of(entry, 0.0) for entry in side_queues or ()]
+    return {name: asdict(wait) for name, wait in node.vitals.limit_waits.of_keys(sides).items()}
 
 
 def _queue(queue: QueueSpec) -> dict[str, Any]:

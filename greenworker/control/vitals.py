@@ -27,6 +27,7 @@ from greenworker.control.diagnosis.memory import MemorySample, find_leak
 from greenworker.control.diagnosis.stuck import STUCK_AFTER
 from greenworker.control.diagnosis.vitals import LOST_PERIOD, Run
 from greenworker.control.holds import Holds
+from greenworker.control.limit_waits import LimitsView, LimitWaits
 from greenworker.control.long_runs import LongRuns
 from greenworker.control.node import IsolationView, Node
 from greenworker.errors import GreenworkerError
@@ -97,9 +98,10 @@ class Vitals:
         self._memory_samples = 0  # taken so far
         self._is_counting = False  # a thread is asking the broker
 
-    def start(self, isolation: IsolationView) -> None:
+    def start(self, isolation: IsolationView, limits: LimitsView) -> None:
         """Start recording, until the timer stops."""
         self.isolation = isolation
+        self.limit_waits = LimitWaits(self._node, limits)
         self.holds = Holds(self._node, self._timer, isolation, self._depths)
         self._points.append(_sample(Counter(), Counter()))
         self._timer.call_later(INTERVAL, self._record)
@@ -223,6 +225,7 @@ class Vitals:
             "outages": self._outages(now),
             "failing_hosts": self._failing_hosts(now),
             "host_waits": self._node.scheduler.statistics.host_waits.report(),
+            "limits": [asdict(each) for each in self.limit_waits.of_names()],
             "services": self._node.scheduler.statistics.services(),
             "has_limit_store": self.has_limit_store,
             "lost_nodes": {name: now - at for name, at in node.cluster.members.lost_since(now - LOST_PERIOD).items()},

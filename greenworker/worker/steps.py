@@ -245,7 +245,7 @@ class ConsumerBootStep(Step[WorkController]):
         self._services.start(self.execution)
         if parent.handover.is_standby:
             parent.isolation.check_children()
-        self.consumer.node.vitals.start(parent.isolation)
+        self.consumer.node.vitals.start(parent.isolation, self.execution.limits)
 
     def close(self, parent: WorkController) -> None:
         self.consumer.close()

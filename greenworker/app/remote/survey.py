@@ -123,6 +123,7 @@ class Survey:
     paused_tasks: Sequence[PausedTasks] = ()
     max_running: Mapping[str, int] = field(default_factory=dict)  # by task, as set by remote control
     parked: Mapping[str, int] = field(default_factory=dict)  # the depths of the limits' side queues, by their names
+    behind_limits: Sequence[SideQueue] = ()  # those of them that no open breaker holds
 
 
 def survey(
@@ -201,6 +202,7 @@ def survey(
         ],
         {task: count for node in reported.values() for task, count in node.max_running.items()},
         {side.name: depth for side in sides if (depth := counts.queues[side.name].depth)},
+        [side for side in sides if counts.queues[side.name].depth and side.key not in breakers],
     )
 
 

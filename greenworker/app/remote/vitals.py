@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
+from collections.abc import Mapping
 from typing import Any
 
 from greenworker.app.remote.control import Control
@@ -13,6 +14,8 @@ from greenworker.settings.model import Settings
 MAX_SAMPLED_QUEUES = 5
 SAMPLE_SIZE = 50
 MIN_BACKLOG = 2 * SAMPLE_SIZE  # shorter queues are not sampled
+KEYS_PER_LIMIT = 3
+MAX_KEYS = 30
 
 
 def collect_vitals(control: Control, settings: Settings, found: Survey, timeout: float) -> dict[str, Any]:
@@ -30,6 +33,31 @@ def collect_vitals(control: Control, settings: Settings, found: Survey, timeout:
         "limited": found.limited,
         "rate_delays": _rate_delays(found),
     }
+
+
+def collect_key_waits(
+    control: Control, found: Survey, vitals: Mapping[str, Any], timeout: float
+) -> list[dict[str, Any]]:
+    """Return ``Deployment.parked_keys``. Only the nodes know their limits, which may differ from ours."""
+    longest = []
+    listed: Counter[tuple[str, str]] = Counter()
+    for side in sorted(found.behind_limits, key=lambda side: -found.parked[side.name]):
+        listed[side.origin, side.task] += 1
+        if listed[side.origin, side.task] <= KEYS_PER_LIMIT and len(longest) < MAX_KEYS:
+            longest.append(side)
+    queues = {side.origin for side in longest}
+    # A worker that reports no limits is older, and would not know the command.
+    nodes = [name for name, node in vitals.items() if "limits" in node and not queues.isdisjoint(node["queues"])]
+    replies = ask_some(control, "key_waits", {"side_queues": [side.entry for side in longest]}, nodes, timeout)
+    return [
+        {
+            "queue": side.origin,
+            "limit": side.task,
+            "waiting": found.parked[side.name],
+            "nodes": [reply[side.name] for reply in replies.values() if side.name in reply],
+        }
+        for side in longest
+    ]
 
 
 def _rate_delays(found: Survey) -> dict[str, dict[str, float]]:

@@ -55,6 +55,11 @@ class QuotaRate(Rate):
         return self._quotas
 
     @property
+    def quotas_in_starts(self) -> tuple[Quota, ...]:
+        pairs = zip(self.quotas, self._typical, strict=True)
+        return tuple(Quota(quota.count / typical, quota.period) for quota, typical in pairs if typical)
+
+    @property
     def memory(self) -> float:
         return max(quota.period + margin(quota) for quota in self.quotas)
 
@@ -86,10 +91,9 @@ class QuotaRate(Rate):
         self._typical = tuple(typical + (weight - typical) / self._averaged for typical, weight in pairs)
         self._estimate_rate()
 
-    def park(self, now: float, waiting: int) -> float:
+    def _open_at(self, now: float) -> float:
         """Nothing starts while a quota is used up, which may be for most of a day."""
-        full_for = max(0.0, self.full_until - now)
-        return full_for + super().park(now + full_for, waiting)
+        return max(now, self.full_until)
 
     def _estimate_rate(self) -> None:
         paced = spreading(self.quotas)

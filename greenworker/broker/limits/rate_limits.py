@@ -36,11 +36,17 @@ class Rate:
         self.burst = 1
         self.full_until = -math.inf  # as of the last ``delay``, there is no start before this
         self._next_parked = 0.0
+        self._parked = 0  # as of the last ``park``
 
     @property
     def quotas(self) -> tuple[Quota, ...]:
         """The rates that it enforces."""
         return (Quota(self.rate, 1.0),)
+
+    @property
+    def quotas_in_starts(self) -> tuple[Quota, ...]:
+        """The same without weights, as if each start weighed what recent ones have."""
+        return self.quotas
 
     @property
     def interval(self) -> float:
@@ -71,9 +77,17 @@ class Rate:
         would have to be parked again. The delays assume the whole rate, even if other workers use a part of it: those
         may stop, and a task that is back too early is only parked again.
         """
-        due = max(now + waiting / self.rate, self._next_parked)
+        due = max(self._open_at(now) + waiting / self.rate, self._next_parked)
+        self._parked = self.count_parked(now) + 1
         self._next_parked = due + 1 / self.rate
         return due - now
+
+    def _open_at(self, now: float) -> float:
+        return now
+
+    def count_parked(self, now: float) -> int:
+        """Return about how many tasks ``park`` has sent to the broker that are not back yet."""
+        return max(0, min(self._parked, math.floor((self._next_parked - now) * self.rate)))
 
     def forget_parked(self) -> None:
         """See RateLimits.forget_parked."""

@@ -63,6 +63,12 @@ class RateLimits:
         """Return whether this task has a cluster-wide rate limit."""
         return task_name in self._shared and task_name in self.by_task
 
+    def budget_of(self, task_name: str) -> str:
+        """Return the pattern of the tasks that have this one's rate together, or else its name."""
+        _, budget, _ = self._configured.get(task_name, ((), "", 1))
+        is_pooled = budget in self._budgets and self._budgets[budget] is self.by_task.get(task_name)
+        return budget if is_pooled else task_name
+
     def limit(self, task_name: str, rate: str | float | None, function: Callable[..., Any] = lambda: None) -> None:
         """Set a task's rate limit, or remove it with None. Raises ValueError for an invalid rate.
 

@@ -26,7 +26,8 @@ CPU_BOUND = 0.8  # of one CPU
 
 # What the side queues of timed limits and of ``fair`` add to a task's name
 IN_TURNS = " in turns"
-LIMIT_SUFFIX = re.compile(rf"(({IN_TURNS})? per (task|(host of )?(header|argument) \S+)| at its rate)$")
+AT_ITS_RATE = " at its rate"
+LIMIT_SUFFIX = re.compile(rf"(({IN_TURNS})? per (task|(host of )?(header|argument) \S+)|{AT_ITS_RATE})$")
 BY_KEY = "greenworker queues --by-key shows whose they are"
 
 # The bottleneck and its fix, by what a node says that the tasks wait for
@@ -75,7 +76,7 @@ def check_backlogs(found: Deployment) -> Iterator[Finding]:
 
 
 def _check_backlog(found: Deployment, queue: Queue) -> Iterator[Finding]:
-    held = _held(found, queue.name)
+    held = held_in_workers(found, queue.name)
     backlog = queue.depth + held.total()
     if not backlog:
         return
@@ -185,7 +186,7 @@ def age_of(found: Deployment, queue: Queue) -> float:
     only 300 have started since, the oldest has waited for at least ten minutes.
     """
     ages = [queue.oldest_age]
-    if queue.depth or _held(found, queue.name):
+    if queue.depth or held_in_workers(found, queue.name):
         for point in _history(found, queue):
             taken = _taken(found, queue.name, point.ago)
             if taken is not None and point.backlog > taken:
@@ -197,7 +198,7 @@ def _consumers(found: Deployment, queue: str) -> list[NodeVitals]:
     return [node for node in found.vitals.values() if queue in node.queues]
 
 
-def _held(found: Deployment, queue: str) -> Counter[str]:
+def held_in_workers(found: Deployment, queue: str) -> Counter[str]:
     """Count by name the queue's tasks that wait in workers."""
     held: Counter[str] = Counter()
     for node in _consumers(found, queue):

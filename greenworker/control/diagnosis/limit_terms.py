@@ -9,11 +9,16 @@ from greenworker.control.diagnosis.model import span
 
 SCOPES = {False: "in each worker", True: "across all workers"}  # by whether the scope is the cluster
 QUOTA = "quota"
-PAUSES = {QUOTA: "its quota is used up", "Retry-After": "it has asked for a pause (Retry-After)"}
+RETRY_OF_HEAD = "retry"
+PAUSES = {
+    QUOTA: "the quota is used up",
+    "Retry-After": "the host has asked for a pause (Retry-After)",
+    RETRY_OF_HEAD: "the key's first task waits for its retry",
+}
 
 
-def running_terms(count: int, *, is_shared: bool) -> str:
-    return f"{count:,} at once {SCOPES[is_shared]}"
+def running_terms(count: int, per_key: str = "", *, is_shared: bool) -> str:
+    return f"{count:,} at once{per_key} {SCOPES[is_shared]}"
 
 
 def rate_terms(rates: object, *, is_shared: bool) -> str:

@@ -11,7 +11,7 @@ from greenworker.base.records import record
 from greenworker.base.units import DAY, HOUR, MINUTE
 from greenworker.broker.health import ServerHealth, StrayQueue
 from greenworker.control.diagnosis.facts import ErrorGroup, NodeFacts, TaskFacts
-from greenworker.control.diagnosis.vitals import NodeVitals, Point, TaskVitals
+from greenworker.control.diagnosis.vitals import LimitWait, NodeVitals, Point, TaskVitals
 from greenworker.protocol.redaction import mask_error
 from greenworker.settings.secrets import mask_url
 
@@ -65,6 +65,16 @@ class OpenBreaker:
     waiting: int = 0
     key_name: str = ""
     gave_up_at: float | None = None
+
+
+@record
+class ParkedKey:
+    """One of the longest side queues of a ``limit``, with what the ``nodes`` that consume its ``queue`` say of it."""
+
+    queue: str = ""
+    limit: str = ""  # as in Deployment.limited
+    waiting: int = 0
+    nodes: Sequence[LimitWait] = ()
 
 
 @record
@@ -131,6 +141,8 @@ class Deployment:
     samples: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     limited: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     rate_delays: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+
+    parked_keys: Sequence[ParkedKey] = ()  # only the dashboard collects these
 
     # Only the doctor collects these.
     facts: Mapping[str, NodeFacts] = field(default_factory=dict)

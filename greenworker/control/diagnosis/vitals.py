@@ -121,6 +121,32 @@ class HostWait:
 
 
 @record
+class LimitWait:
+    """A limit on one node, for a task name or for one ``key``. It ``holds`` their backlog, or else only applies.
+
+    ``quotas`` has pairs of tasks and seconds: this process's share, unless the rate ``is_shared``.
+    """
+
+    name: str = ""  # the same on all nodes, such as "host api.example.org"
+    terms: Sequence[str] = ()
+    tasks: Sequence[str] = ()
+    queue: str = ""  # of a name's latest task
+    holds: bool = False
+    is_task_rate: bool = False
+    started: int = 0  # the running tasks whose calls wait for it
+    parked: int = 0  # the tasks that it has sent to the broker's delay queues
+    quotas: Sequence[Sequence[float]] = ()
+    is_shared: bool = False
+    pace: float = 0.0  # tasks a second that have been done lately
+    pause: float = 0.0  # for which nothing starts
+    pause_reason: str = ""  # a key of limit_terms.PAUSES
+    has_keys: bool = False
+    key: str = ""  # as NAME=VALUE, if this node has run it. It comes from a message
+    pace_of_all_keys: float = 0.0
+    head_age: float = 0.0  # for which the first task of an ordered key has been running
+
+
+@record
 class FailingHosts:
     """The hosts whose last call has failed. Unless ``is_complete``, there are more than ``count``."""
 
@@ -150,6 +176,7 @@ class NodeVitals:
     swallowed: Mapping[str, Refusals] = field(default_factory=dict)
     failing_hosts: FailingHosts = field(default_factory=FailingHosts)
     host_waits: Mapping[str, HostWait] = field(default_factory=dict)
+    limits: Sequence[LimitWait] | None = None  # of task names. None from a worker that cannot tell
     services: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)  # as in ``inspect services``
     lost_nodes: Mapping[str, float] = field(default_factory=dict)  # how long ago it began to miss their heartbeats
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import greenworker
 from greenworker.base.records import record
 from greenworker.control.diagnosis.backlogs import age_of
+from greenworker.control.diagnosis.limited import limited_backlogs
 from greenworker.control.diagnosis.model import LEVELS, Deployment, Queue
 from greenworker.control.diagnosis.processes import MissingNode, SupervisorStatus, check_processes
 from greenworker.control.diagnosis.rules import check_deployment
@@ -308,7 +309,8 @@ class Overview:
         }
         found = self._deployment(status, detailed)
         schedule = [asdict(entry) for entry in timetable(found)]
-        return {**status, "findings": worst_first(status, found), "schedule": schedule}
+        limited = [asdict(each if detailed else replace(each, key="")) for each in limited_backlogs(found)]
+        return {**status, "findings": worst_first(status, found), "schedule": schedule, "limited": limited}
 
     def missing_nodes(self) -> list[MissingNode]:
         """Return the missing nodes, except this supervisor's processes, about which it knows more."""

@@ -24,7 +24,7 @@ from greenworker.app.remote.survey import (
     find_other_queues,
     survey,
 )
-from greenworker.app.remote.vitals import collect_vitals
+from greenworker.app.remote.vitals import collect_key_waits, collect_vitals
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.consumer.backlog import Backlog
 from greenworker.control.cluster import Change
@@ -98,6 +98,9 @@ class Surveyor(Backlog):
             ours = [name for name, node in found.nodes.items() if node.clock_offset is not None]
             replies = ask_some(self._app.control, "task_failures", {"tracebacks": False}, ours, KNOWN_NODE_TIMEOUT)
             observed = collect_vitals(self._app.control, self._app.settings, found, KNOWN_NODE_TIMEOUT)
+            observed["parked_keys"] = collect_key_waits(
+                self._app.control, found, observed["vitals"], KNOWN_NODE_TIMEOUT
+            )
             observed["vitals"][self.consumer.node.hostname] = self.consumer.node.vitals.report()  # even without control
             observed["schedule"] = {} if found.broker.alarms else schedule_report(self._app)
             if found.nodes and time.monotonic() >= self._other_queues_deadline:

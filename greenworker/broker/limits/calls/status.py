@@ -72,6 +72,10 @@ class HostStatus:
         """Return the limits that can hold a task name in the queue, of the hosts that it has called."""
         return [each.limit for each in self._backlog.of(task_name)]
 
+    def count_calls(self, task_name: str) -> int:
+        """Return how many calls a task name has ever made under those limits."""
+        return self._backlog.count_arrivals(task_name)
+
     def waiting_calls(self) -> Mapping[str, Counter[HostLimit]]:
         """Count the calls that wait now, by task name and limit."""
         counts: defaultdict[str, Counter[HostLimit]] = defaultdict(Counter)

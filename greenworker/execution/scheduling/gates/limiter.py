@@ -222,6 +222,14 @@ class Limiter(Gate, Middleware):
         """Return the name of the task's limit, or None if it has none here."""
         return self._limits[task].name if task in self._limits else None
 
+    def limit_of(self, task: str) -> KeyedLimit | None:
+        """Return the task's limit, if it has one here."""
+        return self._limits.get(task)
+
+    def closed_for(self, side: SideQueue) -> tuple[float, bool]:
+        """Return the seconds for which a key is known to stand still, and whether that is for its head's retry."""
+        return 0.0, False
+
     # --- what each kind of limit decides ------------------------------------------------------------------------
 
     def _request_permit(self, side: SideQueue, request: Request) -> Future[Permit | None]:

@@ -269,6 +269,10 @@ class OrderedLimiter(TimedLimiter):
         waiting = len(self._fetched) + len(self._given_up) - waiting_for_rates
         return min(super()._room(), min(self._pool.size, MAX_ASKED) - waiting)
 
+    def closed_for(self, side: SideQueue) -> tuple[float, bool]:
+        seconds, _ = super().closed_for(side)
+        return seconds, side in self._not_due
+
     def _max_wait(self) -> float:
         return max(MAX_WAIT, len(self._not_due) / REVIEW_RATE)
 

@@ -84,7 +84,8 @@ class TimedLimiter(Limiter):
         self._returned: deque[StartsClaim] = deque()
         self._unmarked: dict[str, SideQueue] = {}  # by name, those with new messages
         self._wanted: dict[str, SideQueue] = {}  # by name, the longest wanted first
-        self._timers: dict[str, tuple[TimerEntry, SideQueue]] = {}  # by name, for those that wait for a point in time
+        # By name, for those that wait for a point in time, with that time. The timer may look again before it.
+        self._timers: dict[str, tuple[TimerEntry, SideQueue, float]] = {}
         self._fetched: dict[str, str] = {}  # holder -> side queue, of the permits whose tasks have not started
         self._recovering: set[SideQueue] = set()  # those whose breakers may allow more by the next sweep
         self._is_job_due = False
@@ -240,10 +241,17 @@ class TimedLimiter(Limiter):
 
     def _want_in(self, side: SideQueue, delay: float) -> None:
         self._cancel_timer(side.name)
+        due = self._clock.monotonic() + delay
         delay = max(MIN_WAIT * random.uniform(0.5, 1.0), delay)  # jitter, so that workers take turns
         delay = min(delay, self._max_wait())
-        self._timers[side.name] = self._timer.call_later(delay, functools.partial(self._wake, side)), side
+        self._timers[side.name] = self._timer.call_later(delay, functools.partial(self._wake, side)), side, due
         self._mark_full(side, delay)
+
+    def closed_for(self, side: SideQueue) -> tuple[float, bool]:
+        found = self._timers.get(side.name)
+        if found is None:
+            return 0.0, False
+        return max(0.0, found[2] - self._clock.monotonic()), False
 
     def _max_wait(self) -> float:
         return MAX_WAIT
@@ -261,7 +269,7 @@ class TimedLimiter(Limiter):
         self._want(side)
 
     def _wake_all(self) -> None:
-        for _, side in list(self._timers.values()):
+        for _, side, _ in list(self._timers.values()):
             self._wake(side)
 
     # --- in the thread of LimitClient ---------------------------------------------------------------------------

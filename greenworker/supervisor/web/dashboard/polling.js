@@ -63,6 +63,7 @@ function show(now, all) {
   find("schedule-box").hidden = !now.schedule.length;
   tasks.fill(now.tasks);
   showServices(now);
+  showLimited(now);
   const {busy, max_children: most, waiting, tasks: inChildren, green_tasks: green} = now.isolation;
   const placed = (tasks, place) => tasks.map(task => ({...task, place}));
   const groups = [placed(green, "green"), placed(inChildren, "children")];

@@ -1,0 +1,205 @@
+"""Lists the backlogs that wait for a limit, and estimates how long each needs.
+
+This is no rule, because a limit that holds tasks back does what it was told. The dashboard shows it as a table.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from greenworker.base.records import record
+from greenworker.control.diagnosis.backlogs import AT_ITS_RATE, IN_TURNS, LIMIT_SUFFIX, held_in_workers
+from greenworker.control.diagnosis.limit_terms import pause_text
+from greenworker.control.diagnosis.model import Deployment, ParkedKey, span
+from greenworker.control.diagnosis.vitals import LimitWait
+
+MIN_SECONDS = 5.0  # a backlog that needs less is not listed
+LONG_HEAD = 10.0  # seconds of running, from which the first task of an ordered key is mentioned
+MAX_LISTED = 100
+
+type NodeWaits = Mapping[str, Sequence[LimitWait]]  # of one limit, by node
+
+
+@record
+class LimitedBacklog:
+    """``waiting`` tasks need ``seconds``, or more if that ``is_lower_bound``. It is None while they have no pace.
+
+    ``part`` is "key" for the backlog of one ``key``, which is empty if unknown, and "rest" for a limit's other keys.
+    """
+
+    limit: str
+    terms: Sequence[str]
+    tasks: Sequence[str]
+    waiting: int
+    seconds: float | None
+    is_lower_bound: bool
+    note: str = ""
+    part: str = ""
+    key: str = ""
+
+
+def limited_backlogs(found: Deployment) -> list[LimitedBacklog]:
+    """Return the notable ones, starting with those that need longest."""
+    backlogs = [each for each in (*_of_names(found), *_of_keys(found)) if _is_notable(each)]
+    backlogs.sort(key=lambda each: (each.seconds is not None, -(each.seconds or 0.0)))
+    return backlogs[:MAX_LISTED]
+
+
+def _is_notable(backlog: LimitedBacklog) -> bool:
+    return backlog.waiting > 0 and (backlog.seconds is None or backlog.seconds >= MIN_SECONDS or bool(backlog.note))
+
+
+# --- hosts, and rates without a key -----------------------------------------------------------------------------------
+
+
+def _of_names(found: Deployment) -> Iterator[LimitedBacklog]:
+    by_limit: defaultdict[str, defaultdict[str, list[LimitWait]]] = defaultdict(lambda: defaultdict(list))
+    for name, node in found.vitals.items():
+        for wait in node.limits or ():
+            if wait.queue in node.queues:  # otherwise it is paused
+                by_limit[wait.name][name].append(wait)
+    for nodes in by_limit.values():
+        waits = [wait for own in nodes.values() for wait in own]
+        held = {wait.tasks[0]: wait for wait in waits if wait.holds or _count_at_its_rate(found, wait)}
+        if held:
+            waiting = sum(_count_unstarted(found, wait) for wait in held.values())
+            waiting += sum(wait.started + wait.parked for wait in waits)
+            of_held = {name: [wait for wait in own if wait.tasks[0] in held] for name, own in nodes.items()}
+            yield _estimate(waiting, {name: own for name, own in of_held.items() if own})
+
+
+def _count_at_its_rate(found: Deployment, wait: LimitWait) -> int:
+    """Count the tasks in the side queues of a cluster-wide rate."""
+    if not wait.is_task_rate:
+        return 0
+    return sum(limits.get(wait.tasks[0] + AT_ITS_RATE, 0) for limits in found.limited.values())
+
+
+def _count_unstarted(found: Deployment, wait: LimitWait) -> int:
+    """Count a name's tasks in workers and in side queues, and estimate its share of those in the queues."""
+    (task,) = wait.tasks
+    count = _count_at_its_rate(found, wait)
+    for queue in found.queues:
+        if queue.paused:
+            continue
+        held = held_in_workers(found, queue.name)
+        shares = Counter(found.samples.get(queue.name) or held or _running(found, queue.name))
+        count += held[task] + round(queue.depth * shares[task] / max(1, shares.total()))
+        for limit, parked in found.limited.get(queue.name, {}).items():
+            if IN_TURNS in limit and LIMIT_SUFFIX.sub("", limit) == task:
+                count += parked
+    return count
+
+
+def _running(found: Deployment, queue: str) -> Counter[str]:
+    """Count by name the queue's running tasks that wait for a limit. They stand in if workers have prefetched none."""
+    running: Counter[str] = Counter()
+    for node in found.vitals.values():
+        running.update({wait.tasks[0]: wait.started for wait in node.limits or () if wait.queue == queue})
+    return running
+
+
+# --- limits with side queues ------------------------------------------------------------------------------------------
+
+
+def _of_keys(found: Deployment) -> Iterator[LimitedBacklog]:
+    by_limit: defaultdict[tuple[str, str], list[ParkedKey]] = defaultdict(list)
+    for parked in found.parked_keys:
+        if parked.nodes:
+            by_limit[parked.queue, parked.nodes[0].name].append(parked)
+    for (queue, _), listed in by_limit.items():
+        yield from map(_of_key, _merge_same_keys(listed))
+        total = sum(found.limited.get(queue, {}).get(limit, 0) for limit in {each.limit for each in listed})
+        yield _of_other_keys(total - sum(each.waiting for each in listed), listed[0].nodes)
+
+
+def _key_of(parked: ParkedKey) -> str:
+    return max(wait.key for wait in parked.nodes)
+
+
+def _merge_same_keys(listed: Sequence[ParkedKey]) -> list[ParkedKey]:
+    """With ``fair``, a key has more than one side queue."""
+    merged: dict[object, ParkedKey] = {}
+    for number, parked in enumerate(listed):
+        identity = _key_of(parked) or number
+        other = merged.get(identity)
+        if other is None:
+            merged[identity] = parked
+        else:
+            paused = max(parked, other, key=lambda each: max(wait.pause for wait in each.nodes))
+            merged[identity] = replace(paused, waiting=parked.waiting + other.waiting)
+    return list(merged.values())
+
+
+def _of_key(parked: ParkedKey) -> LimitedBacklog:
+    # Only the nodes that have lately looked at a key know that it stands still.
+    paused = max(parked.nodes, key=lambda wait: wait.pause)
+    waits = [replace(wait, pause=paused.pause, pause_reason=paused.pause_reason) for wait in parked.nodes]
+    backlog = _estimate(parked.waiting, {str(number): [wait] for number, wait in enumerate(waits)})
+    if not paused.has_keys:
+        return backlog
+    head_age = max(wait.head_age for wait in waits)
+    if head_age >= LONG_HEAD and not backlog.note:
+        backlog = replace(backlog, note=f"The key's first task has been running for {span(head_age)}")
+    return replace(backlog, part="key", key=_key_of(parked))
+
+
+def _of_other_keys(waiting: int, waits: Sequence[LimitWait]) -> LimitedBacklog:
+    """They cannot go faster than all keys together have."""
+    pace = sum(wait.pace_of_all_keys for wait in waits)
+    seconds = waiting / pace if pace else None
+    first = waits[0]
+    return LimitedBacklog(first.name, first.terms, first.tasks, waiting, seconds, is_lower_bound=True, part="rest")
+
+
+# --- how long -----------------------------------------------------------------------------------------------------------
+
+
+def _estimate(waiting: int, nodes: NodeWaits) -> LimitedBacklog:
+    """Go by the measured pace or by the rates, whichever takes longer. A pause spoils the former, and comes on top."""
+    waits = [wait for own in nodes.values() for wait in own]
+    holding = [wait for wait in waits if wait.holds] or waits
+    first_to_open = min(holding, key=lambda wait: wait.pause)
+    pause = first_to_open.pause
+    pace = sum(wait.pace for wait in waits)
+    seconds = pause + seconds_at_rates(waiting, _sum_quotas(nodes))
+    if pace and not pause:
+        seconds = max(seconds, waiting / pace)
+    return LimitedBacklog(
+        limit=first_to_open.name,
+        terms=list(dict.fromkeys(term for wait in waits for term in wait.terms)),
+        tasks=sorted({task for wait in waits for task in wait.tasks}),
+        waiting=waiting,
+        seconds=seconds or None,
+        is_lower_bound=bool(pause) or not (pace or first_to_open.is_task_rate),
+        note=pause_text(pause, first_to_open.pause_reason),
+    )
+
+
+def _sum_quotas(nodes: NodeWaits) -> dict[float, float]:
+    """Return how many tasks all nodes together may start, by the seconds of the period."""
+    total: defaultdict[float, float] = defaultdict(float)
+    for wait, *_ in nodes.values():  # the names on one node have the limit together
+        for period in {period for _, period in wait.quotas}:
+            count = min(count for count, other in wait.quotas if other == period)
+            if wait.is_shared:
+                total[period] = count
+            else:
+                total[period] += count
+    return total
+
+
+def seconds_at_rates(waiting: int, quotas: Mapping[float, float]) -> float:
+    """Return the least time for some starts. Only the shortest period spreads them: see broker/limits/quotas."""
+    if not (quotas and waiting):
+        return 0.0
+    shortest = min(quotas)
+    interval = shortest / quotas[shortest]
+    times = [waiting * interval]
+    for period, count in quotas.items():
+        rounds, rest = divmod(waiting - 1, count)
+        if period > shortest:
+            times.append(rounds * period + rest * interval)
+    return max(times)
