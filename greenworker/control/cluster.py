@@ -3,13 +3,15 @@
 It is driven by the listener's events and by the timer, and sends nothing unless there is an election.
 
 A node joins with its first event and leaves with ``worker-offline``. As in Celery, it is lost after being silent for
-twice its heartbeat interval.
+twice its heartbeat interval. But a frozen broker silences all nodes without closing a connection. So a node that sends
+heartbeats blames another only if its own have come back meanwhile, and on time.
 """
 
 from __future__ import annotations
 
 import enum
 import logging
+import math
 import os
 import threading
 from collections.abc import Callable, Sequence
@@ -40,6 +42,7 @@ QUEUE_LENGTH = 10_000  # backlog of unread events; beyond this the oldest are dr
 TASK = "task"  # Celery's topic: the elected node sends the task in this signature
 DEFAULT_INTERVAL = 60.0  # assumed heartbeat interval of a node that does not report one; Celery's value
 MAX_MISSED_HEARTBEATS = 2  # a node that misses this many heartbeats is lost
+MAX_ECHO_DELAY = 1.0  # seconds by which this node's own heartbeat may be late, before it doubts the broker
 UNKNOWN_PID = 0  # the pid of a node that has not sent an event yet
 MAX_NODES = 10_000  # maximum number of nodes, so that events with made-up names cannot exhaust memory
 
@@ -75,6 +78,7 @@ class Members:
         """``hostname`` is this node's name, which is needed because it also receives its own events."""
         self._hostname = hostname
         self._members: dict[str, Member] = {}
+        self._echoed_at = math.inf  # when its own heartbeat last came back; infinite while it sends none
         self.changes: dict[str, tuple[Change, float]] = {}
 
     @property
@@ -93,8 +97,11 @@ class Members:
 
     def on_event(self, event: NodeEvent, now: float) -> tuple[Member, Change] | None:
         """Process an event. Return the node and the change if a node joined or left."""
+        if event.hostname == self._hostname:
+            self._on_own_event(event, now)
+            return None
         known = self._members.get(event.hostname)
-        if event.hostname == self._hostname or (known is None and len(self._members) >= MAX_NODES):
+        if known is None and len(self._members) >= MAX_NODES:
             return None
         if event.kind == "worker-offline":
             if known is not None and known.pid not in (event.pid, UNKNOWN_PID):
@@ -108,6 +115,14 @@ class Members:
             return None
         self._record(event.hostname, Change.JOINED, now)
         return member, Change.JOINED
+
+    def _on_own_event(self, event: NodeEvent, now: float) -> None:
+        if event.kind == "worker-offline":
+            self._echoed_at = math.inf
+        elif event.interval:
+            if now > self._echoed_at + event.interval + MAX_ECHO_DELAY:
+                self.reset_deadlines(now)
+            self._echoed_at = now
 
     def _record(self, hostname: str, change: Change, now: float) -> None:
         self.changes.pop(hostname, None)  # so that the oldest change comes first
@@ -126,7 +141,8 @@ class Members:
 
         A node that never sent an event does not count as lost, because it may have heartbeats disabled.
         """
-        silent = [member for member in self._members.values() if member.deadline <= now]
+        overdue = [member for member in self._members.values() if member.deadline <= now]
+        silent = [member for member in overdue if member.deadline - member.interval < self._echoed_at]
         for member in silent:
             del self._members[member.hostname]
             if member.pid != UNKNOWN_PID:

@@ -24,13 +24,16 @@ class Fleet:
 
     def __init__(self) -> None:
         self.roster = Roster()
+        self.nodes: dict[str, dict[str, Any]] = {}
+        self._before_fault: dict[str, dict[str, Any]] = {}
         self.forget()
 
     def forget(self, fault: str = "") -> None:
-        """Drop all that is known, except the roster."""
+        """Drop all that is known, except the roster, and which nodes there were before a ``fault``."""
+        self._before_fault = (self.nodes or self._before_fault) if fault else {}
         self.fault = fault
         self.measured_at: float | None = None
-        self.nodes: dict[str, dict[str, Any]] = {}
+        self.nodes = {}
         self.queues: dict[str, Mapping[str, Any]] = {}
         self.errors: list[dict[str, Any]] = []
         self.delayed: int | None = None
@@ -38,7 +41,9 @@ class Fleet:
 
     def update(self, answer: Mapping[str, Any]) -> None:
         """Take in a worker's answer."""
-        now, before = time.time(), self.nodes
+        now = time.time()
+        # After an outage the nodes reconnect one by one, so each gets the whole SILENT_TIMEOUT.
+        before = self.nodes or {name: _silent(node) | {"at": now} for name, node in self._before_fault.items()}
         self.forget("" if answer["nodes"] else "no node has replied")
         self.measured_at = now
         self.observed = read(Deployment, answer["observed"])
@@ -46,7 +51,7 @@ class Fleet:
             return
         self.roster.note_poll(answer["nodes"])
         self.nodes = {
-            name: {key: node[key] for key in ("name", "kind", "queues", "at")} | {"state": "no reply"}
+            name: _silent(node)
             for name, node in before.items()
             if name not in answer["nodes"] and now - node["at"] < SILENT_TIMEOUT and not self.roster.has_stopped(name)
         }
@@ -70,6 +75,10 @@ class Fleet:
             "nodes": list(self.nodes.values()),
             "errors": visible(self.errors, detailed),
         }
+
+
+def _silent(node: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: node[key] for key in ("name", "kind", "queues", "at")} | {"state": "no reply"}
 
 
 def _merge(groups: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:

@@ -12,6 +12,7 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable
+from http import HTTPStatus
 from typing import Any, NoReturn
 
 from greenworker.supervisor.web.overview import Overview
@@ -102,7 +103,13 @@ class Poller:
         queues = list(self._overview.fleet.roster.queues)
         if queues:
             await self._ask("include_queues", names=queues)
-        return await self._ask(query)
+        try:
+            return await self._ask(query)
+        except BadRequestError as exc:
+            is_worker_well = len(self._overview.responsive()) == len(self._overview.workers)
+            if exc.status is HTTPStatus.GATEWAY_TIMEOUT and is_worker_well:  # the text would blame the worker
+                raise BadRequestError(exc.status, "the broker, or a node behind it, is slow to answer") from None
+            raise
 
     def _store(self, backlog: Any, error: str = "") -> None:
         self._queues_at = time.monotonic()

@@ -193,3 +193,28 @@ def test_member_table_is_bounded() -> None:
 def test_malformed_node_event_is_rejected(payload: object, expected: str) -> None:
     with pytest.raises(MalformedMessage, match=expected):
         decode_node_event(payload)
+
+
+def heartbeat(hostname: str, interval: float) -> NodeEvent:
+    return NodeEvent("worker-heartbeat", hostname, 1, 0, interval, {})
+
+
+def test_node_is_lost_only_if_our_own_heartbeats_come_back_meanwhile() -> None:
+    members = Members("us")
+    for name, interval in ("us", 15.0), ("celery", 2.0):
+        members.on_event(heartbeat(name, interval), 0.0)
+    assert not members.expire(14.0)
+    members.on_event(heartbeat("us", 15.0), 15.0)
+    assert [member.hostname for member, _ in members.expire(15.0)] == ["celery"]
+
+
+def test_frozen_broker_gets_no_node_lost_even_if_our_heartbeat_is_the_first_after_it() -> None:
+    members = Members("us")
+    for name in "us", "other":
+        members.on_event(heartbeat(name, 15.0), 0.0)
+    assert not members.expire(100.0)
+    members.on_event(heartbeat("us", 15.0), 100.0)
+    assert not members.expire(101.0)
+    for now in 115.0, 130.0:
+        members.on_event(heartbeat("us", 15.0), now)
+    assert members.expire(130.0)
