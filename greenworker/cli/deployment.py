@@ -10,12 +10,13 @@ from concurrent.futures import Future
 from greenworker.app.app import App
 from greenworker.app.remote.broadcast import NO_BROADCASTS
 from greenworker.app.remote.commands import DEFAULT_TIMEOUT
-from greenworker.app.remote.survey import Survey, find_other_queues, survey
+from greenworker.app.remote.survey import Survey, count_other_queues, find_other_queues, survey
 from greenworker.base import units
 from greenworker.cli.project import SHOWN
 from greenworker.cli.values import duration
-from greenworker.control.diagnosis.model import listing
+from greenworker.control.diagnosis.model import Queue, listing
 from greenworker.control.diagnosis.queues import check_other_queues
+from greenworker.control.diagnosis.wire import read
 from greenworker.errors import ResultsError
 from greenworker.settings.command_line import add_arguments
 from greenworker.settings.secrets import mask
@@ -47,7 +48,8 @@ def take_survey(app: App, namespace: argparse.Namespace) -> Survey:
 
 def other_queues(app: App, found: Survey) -> str:
     """Return a sentence on the queues with tasks that the survey has left out, if the broker shows any."""
-    return next((finding.text for finding in check_other_queues(find_other_queues(app, found))), "")
+    queues = [read(Queue, each) for each in count_other_queues(app, find_other_queues(app, found))]
+    return next((finding.text for finding in check_other_queues(queues)), "")
 
 
 def describe_scope(found: Survey) -> str:

@@ -123,10 +123,12 @@ class Vitals:
         point = _sample(self._taken(self._ended.counts), backlog)
         self._points.append(point)
         new_runs = (point.taken - before.taken).total()
-        may_have_backlog = backlog or node.pool.busy >= node.pool.size or new_runs >= BUSY_RUNS
-        if may_have_backlog and not self._is_counting:
+        may_have_backlog = backlog or before.backlog or node.pool.busy >= node.pool.size or new_runs >= BUSY_RUNS
+        if self._is_counting:  # the broker has not answered since the last sample
+            point.backlog.update(before.backlog - backlog)
+        elif may_have_backlog:
             self._is_counting = True
-            threading.Thread(target=self._add_depths, args=(point,), name="vitals", daemon=True).start()
+            threading.Thread(target=self._add_depths, args=(point, before), name="vitals", daemon=True).start()
         self._record_memory(dict(node.dispatcher.started))
 
     def _read_history(self) -> EndedRuns:
@@ -152,9 +154,12 @@ class Vitals:
         """Count by queue the tasks that have started so far: those that have ``ended``, and the running ones."""
         return ended + Counter(request.delivery.queue for request in self._node.ledger.at(Stage.RUNNING))
 
-    def _add_depths(self, point: Sample) -> None:
+    def _add_depths(self, point: Sample, before: Sample) -> None:
+        """While the broker does not answer, keep the last backlog. An empty one would begin a queue's age anew."""
         try:
-            point.backlog.update(self._depths(self._queues()))
+            queues = self._queues()
+            depths = self._depths(queues) or {name: before.backlog[name] - point.backlog[name] for name in queues}
+            point.backlog.update({name: depth for name, depth in depths.items() if depth > 0})
         finally:
             self._is_counting = False
 

@@ -252,6 +252,16 @@ def find_other_queues(app: KnowsQueues, found: Survey) -> list[str]:
         return []
 
 
+def count_other_queues(app: KnowsQueues, names: Sequence[str]) -> list[dict[str, Any]]:
+    """Return ``Deployment.unknown_queues`` for the result of ``find_other_queues``. Raise the errors of ``survey``."""
+    if not names:
+        return []
+    counts = impatient_driver(app.settings).count_queues(names).queues
+    return [
+        {"name": name, "depth": each.depth, "oldest_age": each.oldest} for name, each in counts.items() if each.depth
+    ]
+
+
 def _read_commands(settings: Settings) -> list[PersistedCommand]:
     try:
         return stored_commands(settings, REPLY_TIMEOUT)

@@ -12,7 +12,14 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from greenworker.app.app import App
-from greenworker.app.remote.survey import Survey, ask_some, find_other_queues, impatient_driver, reply_timeout
+from greenworker.app.remote.survey import (
+    Survey,
+    ask_some,
+    count_other_queues,
+    find_other_queues,
+    impatient_driver,
+    reply_timeout,
+)
 from greenworker.app.remote.vitals import collect_vitals
 from greenworker.app.services import connection_options, store_driver
 from greenworker.broker.connection import LoginRefusedError
@@ -138,6 +145,7 @@ def _ask_deployment(app: App, survey: Survey, timeout: float) -> Deployment:
         **collect_vitals(app.control, app.settings, survey, timeout),
         "facts": {name: reply for name, reply in replies.items() if "error" not in reply},
         "queues": [{**asdict(queue), "oldest_age": queue.oldest} for queue in survey.queues],
+        "unknown_queues": count_other_queues(app, find_other_queues(app, survey)),
         "breakers": [asdict(breaker) for breaker in survey.breakers],
         "paused_tasks": [asdict(each) for each in survey.paused_tasks],
         "schedule": {} if survey.broker.alarms else schedule_report(app),
@@ -151,7 +159,6 @@ def _ask_deployment(app: App, survey: Survey, timeout: float) -> Deployment:
         nodes={name: node.queues for name, node in survey.nodes.items()},
         errors=[group for node in found.facts.values() for group in node.failures],
         max_running=survey.max_running,
-        other_queues=find_other_queues(app, survey),
         strays=impatient_driver(app.settings).find_strays([queue.name for queue in survey.queues]),
         clock_offsets={name: offset for name, offset in offsets.items() if offset is not None},
     )

@@ -124,7 +124,7 @@ class Deployment:
     broker: ServerHealth | None = None
     evicted_at: float | None = None  # when the broker was last seen to evict keys
     queues: Sequence[Queue] = ()
-    other_queues: Sequence[str] = ()  # they hold tasks, but neither the app nor a node knows them
+    unknown_queues: Sequence[Queue] = ()  # they hold tasks, but neither the app nor a node knows them
     nodes: Mapping[str, Sequence[str]] = field(default_factory=dict)  # the queues of each node, including Celery's
     vitals: Mapping[str, NodeVitals] = field(default_factory=dict)  # of the nodes that report any
     schedule: Schedule = field(default_factory=Schedule)

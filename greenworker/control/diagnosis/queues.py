@@ -32,7 +32,7 @@ def check_queues(found: Deployment) -> Iterator[Finding]:
             fix = f"greenworker dead list -Q {shlex.quote(name)}"
             yield Finding(WARNING, "queues", text, fix, "dead", name, ("dead", name))
     known = {queue.name for queue in found.queues}  # which may be more recent
-    yield from check_other_queues([name for name in found.other_queues if name not in known])
+    yield from check_other_queues([queue for queue in found.unknown_queues if queue.name not in known])
     for stray in found.strays:
         where = f"database {stray.database} of this Redis"
         if stray.prefix:
@@ -42,9 +42,11 @@ def check_queues(found: Deployment) -> Iterator[Finding]:
         yield Finding(WARNING, "queues", text, fix, "stray", stray.name)
 
 
-def check_other_queues(names: Sequence[str]) -> Iterator[Finding]:
-    if names:
-        text = f"Tasks wait in {listing(names)}, which the app does not declare and no known worker consumes"
+def check_other_queues(queues: Sequence[Queue]) -> Iterator[Finding]:
+    if queues:
+        count = sum(queue.depth for queue in queues)
+        names = listing(queue.name for queue in queues)
+        text = f"{count:,} task(s) wait in {names}, which the app does not declare and no known worker consumes"
         fix = "unless they are another project's, start a worker for them with -Q, or correct the sender's queue"
         yield Finding(WARNING, "queues", text, fix, "unknown_queue")
 

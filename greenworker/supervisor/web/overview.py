@@ -10,7 +10,7 @@ from __future__ import annotations
 import heapq
 import time
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import asdict, replace
 from operator import add, itemgetter, sub
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -308,6 +308,7 @@ class Overview:
             "more": {"queues": max(0, len(queues) - MAX_QUEUES)},
         }
         found = self._deployment(status, detailed)
+        status["queues"] += self._unknown_queues({queue["name"] for queue in queues})  # they have a rule of their own
         schedule = [asdict(entry) for entry in timetable(found)]
         limited = [asdict(each if detailed else replace(each, key="")) for each in limited_backlogs(found)]
         return {**status, "findings": worst_first(status, found), "schedule": schedule, "limited": limited}
@@ -339,10 +340,8 @@ class Overview:
         """Return the queues with their history, and what was observed at the last poll of the nodes."""
         now = time.time()
         points = list(self.totals.minutes.points)[::-1]
-        histories = {
-            name: [(now - point.time, point.depths.get(name, 0)) for point in points]
-            for name in (points[0].depths if points else ())
-        }
+        latest = next((point.depths for point in points if point.waiting is not None), {})
+        histories = {name: _depth_history(points, name, now) for name in latest}
         queues = [read(Queue, {**row, "history": histories.get(row["name"])}) for row in rows]
         nodes = {name: node["queues"] for name, node in self.fleet.nodes.items()}
         return replace(self.fleet.observed, time=now, queues=queues, nodes=nodes)
@@ -425,6 +424,23 @@ class Overview:
         oldest = {queue.name: age_of(found, queue) or None for queue in found.queues}
         return [{**queue, "oldest_age": oldest[queue["name"]]} for queue in queues]
 
+    def _unknown_queues(self, known: Container[str]) -> list[dict[str, Any]]:
+        """Return rows like those of ``queues``, for the queues with tasks that no app or node names."""
+        return [
+            {
+                **dict.fromkeys(("dead", "demand", "paused_since", "delayed")),
+                "name": queue.name,
+                "depth": queue.depth,
+                "oldest_age": queue.oldest_age or None,
+                "is_oldest_exact": bool(queue.oldest_age),
+                "prefetched": 0,
+                "paused": False,
+                "consumers": 0,
+            }
+            for queue in self.fleet.observed.unknown_queues
+            if queue.name not in known
+        ]
+
     def process(self, child: Child) -> dict[str, Any]:
         """Return the status of one worker process."""
         now, report, metrics = time.monotonic(), child.report, child.metrics
@@ -467,6 +483,24 @@ def worst_first(status: Mapping[str, Any], found: Deployment) -> list[dict[str, 
     labelled = [each for each in (*check_processes(supervisor), *check_deployment(found)) if each.kind]
     labelled.sort(key=lambda each: -LEVELS.index(each.level))
     return [asdict(each) for each in labelled[:MAX_FINDINGS]]
+
+
+def _depth_history(points: Sequence[Point], queue: str, now: float) -> list[tuple[float, int]]:
+    """Return pairs of seconds ago and depth, the latest first like ``points``.
+
+    A queue is not empty while the broker cannot be asked. But if most of it is gone afterwards, the broker may have
+    lost its messages, and the present ones may be new.
+    """
+    history: list[tuple[float, int]] = []
+    is_before_outage = False
+    for point in points:
+        depth = point.depths.get(queue, 0)
+        if point.waiting is not None:
+            if is_before_outage and history and depth > 2 * history[-1][1]:
+                break
+            history.append((now - point.time, depth))
+        is_before_outage = point.waiting is None
+    return history
 
 
 def _without_lines(node: NodeVitals) -> NodeVitals:

@@ -21,6 +21,7 @@ from greenworker.app.remote.survey import (
     Survey,
     ask_nodes,
     ask_some,
+    count_other_queues,
     find_other_queues,
     survey,
 )
@@ -106,7 +107,8 @@ class Surveyor(Backlog):
             if found.nodes and time.monotonic() >= self._other_queues_deadline:
                 self._other_queues_deadline = time.monotonic() + OTHER_QUEUES_INTERVAL
                 self._other_queues = find_other_queues(self._app, found)
-            observed["other_queues"] = self._other_queues
+            # They stay out of the survey, and so out of purges, because they may be another project's.
+            observed["unknown_queues"] = count_other_queues(self._app, self._other_queues)
         return {
             "observed": observed,
             "backlog": self._backlog(found),

@@ -21,8 +21,8 @@ def test_a_queue_that_only_its_sender_names(open_scene, broker):
     for command in ["task", task_id], ["doctor"], ["queues"]:
         done = shop.run(*command)
         text = " ".join((done.stdout + done.stderr).split())
-        assert ("Tasks wait in typo, which" in text) == (broker != "rabbitmq"), text  # AMQP cannot list queues
+        assert ("1 task(s) wait in typo, which" in text) == (broker != "rabbitmq"), text  # AMQP cannot list queues
         assert command == ["queues"] or "Looked at celery, mail; name other queues with -Q" in text, text
     done = shop.run("queues", "-Q", "typo")
     assert "typo" in done.stdout
-    assert "Tasks wait in" not in done.stderr
+    assert "task(s) wait in" not in done.stderr

@@ -184,7 +184,7 @@ def test_dashboard_and_doctor_report_misspelled_names(site: Site, broker: str, r
     add_settings(site, f"_OURS['OPTIONS'].update({site.environ.get('OPTIONS', {})})")
     expected = {
         "default has 1 dead letter(s)",
-        "Tasks wait in mial, which the app does not declare and no known worker consumes",
+        "1 task(s) wait in mial, which the app does not declare and no known worker consumes",
     }
     with site.worker(http={"listen": "127.0.0.1:0"}) as worker:
         url = re.findall(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))[0]

@@ -9,6 +9,7 @@ import os
 import re
 import shlex
 import signal
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -98,6 +99,10 @@ def test_killed_worker_is_a_problem_and_its_queue_stays(kind: str, open_scene: O
         if link is None:
             return
 
+        status = "fetch('status').then(answer => answer.json())"
+        age = "now.queues.find(queue => queue.name === 'far').oldest_age"
+        waiting_since = f"{status}.then(now => {age} && now.time - {age})"
+        browser.wait_for(waiting_since, DEADLINE)
         link.refuse()
         link.cut()
         go(browser, "dead")
@@ -105,9 +110,14 @@ def test_killed_worker_is_a_problem_and_its_queue_stays(kind: str, open_scene: O
         go(browser, "overview")
         wait_for_text(browser, "faults", problem)
         picture(browser, f"outage-{kind}")
+        browser.wait_for(
+            "fetch('history').then(answer => answer.json()).then(all => all.points.at(-1).waiting == null)"
+        )
+        back_at = time.time()
         link.refuse(False)
         wait_for_text(browser, "faults", "No worker consumes far; 500 task")
         wait_for_text(browser, "faults", problem)
+        assert browser.wait_for(waiting_since, DEADLINE) < back_at  # on RabbitMQ, only the queue's history tells
 
 
 def test_worker_that_finishes_its_last_task_is_not_shown_as_ready(open_scene: OpenScene) -> None:
