@@ -96,8 +96,6 @@ def render_reply(reply: Any, width: int) -> Renderable:
     if reply and isinstance(reply, list) and all(map(_is_queue, reply)):
         return _queue_table(reply)
     records = _records(reply)
-    if records and records[0].keys() >= {"host", *LIMIT_FIELDS}:
-        return _services(records, width)
     if records:
         return _record_table(records, width)
     if isinstance(reply, Mapping):
@@ -173,6 +171,8 @@ def _fits_cell(name: str, value: Any) -> bool:
 
 def _record_table(records: Sequence[Mapping[str, Any]], width: int) -> Renderable:
     """Render a table with a row per record. Multiline values follow their row, or all rows with the same stack."""
+    if records[0].keys() >= {"host", *LIMIT_FIELDS}:
+        return _services(records, width)
     long = [name for name in records[0] if any("\n" in text_of(record[name]) for record in records)]
     short = [name for name in records[0] if name not in long]
     if not long:

@@ -106,7 +106,7 @@ class LimitWaits:
         held_by = stats.held_by(time.monotonic())
         calls_per_task = 1.0
         if named == [limit] and stats.ended >= MIN_RUNS:
-            calls_per_task = hosts.count_calls(stats.name) / (stats.ended + stats.running)
+            calls_per_task = max(1, hosts.count_calls(stats.name)) / (stats.ended + stats.running)
         is_shared = limit.section.rate_scope == "cluster"
         quotas = () if limit.rate is None else parse_rates(limit.section.rate_limit)
         yield LimitWait(
@@ -171,7 +171,7 @@ class LimitWaits:
         """Yield each limit with its task names."""
         for limiter in self._limits.limiters:
             found: dict[str, tuple[KeyedLimit, list[str]]] = {}
-            for task in self._node.app.tasks:
+            for task in list(self._node.app.tasks):
                 if (limit := limiter.limit_of(task)) is not None:
                     found.setdefault(limit.name, (limit, []))[1].append(task)
             for limit, tasks in found.values():

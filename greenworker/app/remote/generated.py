@@ -116,6 +116,10 @@ class InspectMethods:
         """Report the running and waiting tasks by key, for app/remote/backlog_by_key."""
         return self.ask("key_counts")
 
+    def key_waits(self) -> Any:
+        """Report what the side queues with these entries wait for, and their pace, for app/remote/vitals."""
+        return self.ask("key_waits")
+
     def registered(self, *taskinfoitems: str | Sequence[str]) -> Any:
         """List the registered tasks, with the given options of each, such as rate_limit."""
         return self.ask("registered", taskinfoitems=_flat(taskinfoitems))
@@ -161,9 +165,10 @@ class InspectMethods:
         The reply has the 20 busiest hosts, and the ten that have failed most often in a row. For each, it has the
         ``tasks`` that call it, the calls ``running`` now, the ``seconds`` of a recent call, ``calls_per_minute``,
         ``refusals_per_minute``, all ``refusals`` so far, and the ``failures`` of any kind with the ``last_failure``.
-        Under ``[host PATTERN]``, it has that section as its ``reason``, the ``limit`` of its ``max_running``, the
-        calls that are ``waiting``, and the ``wait_seconds`` of a recent one. Celery nodes do not support this
-        command.
+        Under ``[host PATTERN]``, it has that section as its ``reason``, the ``limit`` of its ``max_running`` with
+        its ``running_scope``, its ``rate_limit`` with its ``rate_scope``, the calls that are ``waiting``, and the
+        ``wait_seconds`` of a recent one. While no call may start, it has the remaining ``pause_seconds``, and the
+        ``pause_reason`` "Retry-After" or "quota". Celery nodes do not support this command.
         """
         return self.ask("services")
 

@@ -9,11 +9,12 @@ from typing import Any
 
 from greenworker.app.remote.control import Control
 from greenworker.app.remote.survey import Survey, ask_some, impatient_driver
+from greenworker.broker.limits.store import SideQueue
 from greenworker.settings.model import Settings
 
 MAX_SAMPLED_QUEUES = 5
 SAMPLE_SIZE = 50
-MIN_BACKLOG = 2 * SAMPLE_SIZE  # shorter queues are not sampled
+MIN_BACKLOG = 2 * SAMPLE_SIZE  # shorter queues are sampled only if a limit holds some of their tasks
 KEYS_PER_LIMIT = 3
 MAX_KEYS = 30
 
@@ -22,7 +23,9 @@ def collect_vitals(control: Control, settings: Settings, found: Survey, timeout:
     """Return the fields of a Deployment that describe its tasks. Raise the errors of ``survey``."""
     ours = [name for name, node in found.nodes.items() if node.clock_offset is not None]
     replies = ask_some(control, "vitals", {}, ours, timeout)
-    long = [queue for queue in found.queues if (queue.depth or 0) >= MIN_BACKLOG and not queue.paused]
+    limited = {wait["queue"] for reply in replies.values() for wait in reply.get("limits", ()) if wait["holds"]}
+    filled = [queue for queue in found.queues if queue.depth and not queue.paused]
+    long = [queue for queue in filled if (queue.depth or 0) >= MIN_BACKLOG or queue.name in limited]
     fullest, driver = (
         heapq.nlargest(MAX_SAMPLED_QUEUES, long, key=lambda each: each.depth or 0),
         impatient_driver(settings),
@@ -39,7 +42,7 @@ def collect_key_waits(
     control: Control, found: Survey, vitals: Mapping[str, Any], timeout: float
 ) -> list[dict[str, Any]]:
     """Return ``Deployment.parked_keys``. Only the nodes know their limits, which may differ from ours."""
-    longest = []
+    longest: list[SideQueue] = []
     listed: Counter[tuple[str, str]] = Counter()
     for side in sorted(found.behind_limits, key=lambda side: -found.parked[side.name]):
         listed[side.origin, side.task] += 1

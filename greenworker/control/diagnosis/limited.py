@@ -85,7 +85,7 @@ def _count_unstarted(found: Deployment, wait: LimitWait) -> int:
         if queue.paused:
             continue
         held = held_in_workers(found, queue.name)
-        shares = Counter(found.samples.get(queue.name) or held or _running(found, queue.name))
+        shares = Counter(found.samples.get(queue.name) or +held or _running(found, queue.name))
         count += held[task] + round(queue.depth * shares[task] / max(1, shares.total()))
         for limit, parked in found.limited.get(queue.name, {}).items():
             if IN_TURNS in limit and LIMIT_SUFFIX.sub("", limit) == task:
@@ -154,7 +154,7 @@ def _of_other_keys(waiting: int, waits: Sequence[LimitWait]) -> LimitedBacklog:
     return LimitedBacklog(first.name, first.terms, first.tasks, waiting, seconds, is_lower_bound=True, part="rest")
 
 
-# --- how long -----------------------------------------------------------------------------------------------------------
+# --- how long ---------------------------------------------------------------------------------------------------------
 
 
 def _estimate(waiting: int, nodes: NodeWaits) -> LimitedBacklog:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -10,12 +11,17 @@ from typing import Any
 import httpx
 import pytest
 
+from tests.conftest import skip_or_fail
+from tests.support.monitoring import browser
+from tests.support.monitoring.dashboard import go, reload, text_of
 from tests.support.polling import wait_until
+from tests.support.programs import load_program
 from tests.support.scene import BROKERS, OpenScene, Scene, node
 from tests.support.servers import redis_server
+from tests.support.servers.limited_service import Service
 from tests.support.servers.rabbitmq import RabbitMQ
 from tests.support.servers.redis_server import RedisServer
-from tests.support.worker import Worker
+from tests.support.worker import Worker, run
 
 pytestmark = pytest.mark.full
 
@@ -30,6 +36,7 @@ class Site:
     def __init__(self, worker: Worker) -> None:
         found = re.search(r"http://[\d.:]+", worker.wait_for_line("Serving HTTP at"))
         assert found is not None
+        self.url = found[0]
         self._client = httpx.Client(base_url=found[0], auth=("for", "the proxy"), timeout=15.0)
 
     def get(self, path: str, token: bool = True, **query: str) -> httpx.Response:
@@ -53,12 +60,43 @@ class Site:
         self.wait("/metrics", lambda found: {f"greenworker_{line}" for line in lines} <= set(found))
 
 
+@pytest.fixture(scope="module")
+def hosts() -> Iterator[dict[str, str]]:
+    with (
+        Service(seconds=2).running() as busy,
+        Service(capacity=0, retry_after=3_000).running() as paused,
+        Service(seconds=0).running() as spent,
+    ):
+        yield {"busy": busy, "paused": paused, "spent": spent}
+
+
+@pytest.fixture(scope="module")
+def limit_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with RedisServer(tmp_path_factory.mktemp("limits")) as server:
+        yield server.url()
+
+
 @pytest.fixture(scope="module", params=BROKERS)
-def fleet(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Iterator[tuple[Scene, Site, dict[str, str]]]:
-    """A worker that serves HTTP, a second worker on which tasks fail, and a queue without a consumer."""
-    scene = open_module_scene(request.param, **{"route tests.add": {"queue": "forgotten"}})
+def fleet(
+    request: pytest.FixtureRequest, open_module_scene: OpenScene, hosts: dict[str, str]
+) -> Iterator[tuple[Scene, Site, dict[str, str]]]:
+    """A worker that serves HTTP, a second worker with limits on which tasks fail, and queues without a consumer."""
+    store = {"store_url": request.getfixturevalue("limit_store")} if request.param == "rabbitmq" else {}
+    scene = open_module_scene(request.param, cluster=store, **{"route tests.add": {"queue": "forgotten"}})
     sections = {"task tests.size": {"isolation": "process"}}
-    with scene.worker(http=HTTP, **sections) as worker, scene.worker("far", worker={"queues": "far"}):
+    limits = {
+        f"host {hosts['busy']}": {"max_running": 3, "rate_limit": "500/m", "rate_scope": "cluster"},
+        f"host {hosts['paused']}": {"max_running": 1, "obey_retry_after": "yes"},
+        f"host {hosts['spent']}": {"rate_limit": "1/s, 2/d"},
+        "limit limited.hourly": {"rate_limit": "1/h"},
+        "limit limited.daily": {"rate_limit": "10/s, 2/d", "rate_scope": "cluster"},
+        "limit limited.per_customer": {"rate_limit": "10/s, 2/d per argument customer"},
+        "limit limited.ordered": {"ordered": "no" if request.param == "rabbitmq" else "per argument customer"},
+    }
+    (scene.folder / "limited.py").write_text(load_program("page/limited"))
+    scene.send("add", 1, 2, count=4, queue="mistyped")
+    far = scene.worker("far", worker={"queues": "far"}, arguments=["-I", "limited"], **limits)
+    with scene.worker(http=HTTP, **sections) as worker, far:
         scene.send("add", 1, 2, count=5, queue="forgotten")
         ids = {
             "failed": scene.send("fail", "secret", queue="far")[0],
@@ -69,6 +107,7 @@ def fleet(request: pytest.FixtureRequest, open_module_scene: OpenScene) -> Itera
         scene.wait_notes(30, *scene.send("gives_up", count=10, queue="far"), timeout=DEADLINE)  # saves a poll
         yield scene, Site(worker), ids
         (scene.folder / "gate").touch()
+        far.kill()  # a warm shutdown would wait for the calls to the closed hosts
 
 
 def test_fleet_lists_nodes_and_errors_of_all_workers(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
@@ -118,6 +157,91 @@ def test_metrics_count_child_processes(fleet: tuple[Scene, Site, dict[str, str]]
     assert "tests.add" in [task["name"] for task in isolation["green_tasks"]]
 
 
+def test_tasks_in_a_mistyped_queue_are_counted(fleet: tuple[Scene, Site, dict[str, str]]) -> None:
+    scene, site, _ = fleet
+    if scene.url.startswith("amqp"):
+        return  # AMQP cannot list queues
+    status = site.wait("/status", lambda found: "mistyped" in [queue["name"] for queue in found["queues"]])
+    (queue,) = [queue for queue in status["queues"] if queue["name"] == "mistyped"]
+    assert (queue["depth"], queue["consumers"]) == (4, 0) and queue["oldest_age"] > 0
+    (finding,) = [each for each in status["findings"] if "mistyped" in each["text"]]
+    assert finding["text"].startswith("4 task(s) wait in mistyped, which the app does not declare")
+
+
+# These backlogs stay, so this is the last test of ``fleet``.
+@pytest.mark.timeout(300)
+def test_limits_of_another_worker_are_shown_with_their_backlogs(
+    fleet: tuple[Scene, Site, dict[str, str]], hosts: dict[str, str], request: pytest.FixtureRequest
+) -> None:
+    scene, site, _ = fleet
+    can_order = not scene.url.startswith("amqp")
+    expected = {  # by task and key: the limit, the tasks that wait, the hours that they need, and a pause
+        ("paused", ""): (f"host {hosts['paused']}", 4, 0.8, "(Retry-After)"),
+        ("spent", ""): (f"host {hosts['spent']}", 6, 72, "quota is used up"),
+        ("hourly", ""): ("rate_limit of limited.hourly", 11, 11, ""),
+        ("daily", ""): ("rate_limit of limited.daily", 58, 29 * 24, "quota is used up"),
+        ("per_customer", "customer=acme"): ("rate_limit of limited.per_customer", 8, 96, "quota is used up"),
+    }
+
+    def send(task: str, argument: str, count: int) -> None:
+        """Each has its own queue, because the shares of the names in a queue are only estimated."""
+        scene.send(f"limited.{task}", argument, count=count, queue=task)
+        scene.client.control.add_consumer(task, destination=[node("far")])
+
+    send("paused", hosts["paused"], 5)
+    send("spent", hosts["spent"], 8)
+    send("hourly", "", 12)
+    send("daily", "", 60)
+    send("per_customer", "acme", 10)
+    if can_order:
+        send("ordered", "initech", 7)
+        expected["ordered", "customer=initech"] = ("order of limited.ordered", 7, 0.8, "waits for its retry")
+
+    def rows_of(status: Any) -> dict[tuple[str, str], Any]:
+        return {(row["tasks"][0].removeprefix("limited."), row["key"]): row for row in status["limited"]}
+
+    def has_settled(status: Any) -> bool:
+        found = {name: (row["limit"], row["waiting"], bool(row["note"])) for name, row in rows_of(status).items()}
+        return found == {name: (limit, count, bool(note)) for name, (limit, count, _, note) in expected.items()}
+
+    rows = rows_of(site.wait("/status", has_settled))
+    for name, (_, _, hours, note) in expected.items():
+        assert rows[name]["seconds"] / 3600 == pytest.approx(hours, abs=0.5) and note in rows[name]["note"], rows[name]
+    public = site.wait("/status", has_settled) and site.get("/status", False).text
+    assert "limited.per_customer" in public and not re.search("acme|initech", public)
+
+    send("busy", hosts["busy"], 400)
+    status = site.wait("/status", lambda found: not rows_of(found).get(("busy", ""), {}).get("is_lower_bound", True))
+    busy = rows_of(status)["busy", ""]
+    assert busy["terms"] == ["3 at once in each worker", "500/m across all workers"]
+    assert busy["waiting"] > 200 and busy["seconds"] > busy["waiting"] / 3  # three calls take two seconds
+
+    services = {each["host"]: each for each in status["services"]}
+    assert services[hosts["busy"]]["terms"] == busy["terms"] and services[hosts["busy"]]["tasks"] == ["limited.busy"]
+    assert services[hosts["spent"]]["waiting"] and "quota is used up" in services[hosts["spent"]]["pause"]
+    assert "Retry-After" in services[hosts["paused"]]["pause"]
+    assert hosts["busy"] not in site.get("/metrics").text  # each supervisor has the metrics of its own workers
+    printed = run(scene.folder, "inspect", "services", "-b", scene.url, "-d", node("far"), "--timeout", "20").stdout
+    for text in *busy["terms"], "1/s, 2/d in each worker", "Retry-After":
+        assert text in printed
+
+    skip_or_fail(request, browser.missing())
+    with browser.Browser(scene.folder / "browser") as page:
+        page.open(site.url)
+        reload(page, TOKEN)
+        for view, table, texts in (
+            ("overview", "limited", ["customer=acme", "at least 29 days", "about 11 h", f"host {hosts['busy']}"]),
+            ("services", "service-hosts", [*busy["terms"], "quota is used up", "Retry-After"]),
+        ):
+            go(page, view)
+            for width in 1280, 390:
+                page.resize(width, 800)
+                page.wait_for(f"{texts}.every(text => {text_of(table)}.includes(text))", DEADLINE)
+                box = f"document.getElementById('{table}').parentElement"
+                assert page.evaluate(f"{box}.scrollWidth <= {box}.clientWidth")
+        assert not page.errors
+
+
 def test_queue_depths_are_recorded_without_open_dashboard(open_scene: OpenScene) -> None:
     scene = open_scene("sqlite", **{"route tests.add": {"queue": "forgotten"}})
     scene.send("add", 1, 2, count=5, queue="forgotten")
@@ -150,6 +274,31 @@ def test_result_backend_outage_is_reported(open_scene: OpenScene, tmp_path: Path
             site.wait_for_metrics("results_failing 1.0")
             backend.start()
             site.wait_for_metrics("results_failing 0.0")
+
+
+@pytest.mark.timeout(300)
+def test_frozen_redis_gets_no_other_worker_blamed(open_scene: OpenScene, tmp_path: Path) -> None:
+    with RedisServer(tmp_path / "broker") as broker:
+        scene = open_scene(url=broker.url(), cluster={"heartbeat_interval": "3s"})
+        (web,) = scene.start("web", http=HTTP)
+        scene.start("far", worker={"queues": "far"})
+        site = Site(web)
+        site.wait("/fleet", lambda found: len(found["nodes"]) == 2)
+        web.wait_for_line(f"joined: {node('far')}")
+        seen: set[str] = set()
+
+        def is_reported(status: Any) -> bool:
+            seen.update(each["text"] for each in status["findings"])
+            return bool(status["queues_fault"] and status["why"])
+
+        broker.send(signal.SIGSTOP)
+        try:
+            site.wait("/status", is_reported)
+        finally:
+            broker.send(signal.SIGCONT)
+        site.wait("/fleet", lambda found: [each.get("state") for each in found["nodes"]] == [None, None])
+        site.wait("/status", lambda status: not is_reported(status))
+        assert not [text for text in seen if node("far") in text or "has not answered" in text]
 
 
 def test_redis_evictions_are_reported(open_scene: OpenScene, tmp_path: Path) -> None:

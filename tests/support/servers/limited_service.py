@@ -22,6 +22,7 @@ class Service:
     capacity: float = math.inf  # it refuses more calls at once
     flaky_share: float = 0.0  # of the calls get 503, whatever the load
     outage: tuple[float, float] = (0.0, 0.0)  # from when until when
+    retry_after: int = 0  # the seconds for which its refusals ask
 
     def __post_init__(self) -> None:
         self.serving = self.peak = self.refused = self.calls = 0
@@ -42,7 +43,8 @@ class Service:
                 return
             while await reader.readuntil(b"\r\n\r\n"):
                 status = await self._respond()
-                writer.write(f"HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n".encode())
+                pause = f"Retry-After: {self.retry_after}\r\n" if self.retry_after else ""
+                writer.write(f"HTTP/1.1 {status}\r\n{pause}Content-Length: 0\r\n\r\n".encode())
 
     async def _respond(self) -> str:
         self.calls += 1

@@ -1,0 +1,82 @@
+"""Which backlogs wait for a limit and how long they need, on made-up replies."""
+
+from __future__ import annotations
+
+import pytest
+
+from greenworker.base.units import DAY
+from greenworker.control.diagnosis.limited import limited_backlogs, seconds_at_rates
+from greenworker.control.diagnosis.model import Deployment
+from greenworker.control.diagnosis.wire import read
+from greenworker.control.limit_waits import PastRun, pace_of
+
+
+def node(waiting=0, **wait):
+    limit = {"name": "limit", "tasks": ["a"], "queue": "q", "holds": True, **wait}
+    return {"queues": {"q": []}, "tasks": {"a": {"waiting": {"q": waiting}}}, "limits": [limit]}
+
+
+def backlogs(*nodes, depth=0, **fields):
+    vitals = {f"n{number}": each for number, each in enumerate(nodes)}
+    return limited_backlogs(read(Deployment, {"queues": [{"name": "q", "depth": depth}], "vitals": vitals, **fields}))
+
+
+RATE = {"is_task_rate": True, "quotas": [(60, 60)]}
+CASES = {
+    "each worker has the rate": (backlogs(node(10, **RATE), node(10, **RATE), depth=100), (120, 60)),
+    "workers share the rate": (backlogs(*[node(10, **RATE, is_shared=True)] * 2, depth=100), (120, 120)),
+    "an idle worker has the rate too": (backlogs(node(20, **RATE), node(**RATE, holds=False)), (20, 10)),
+    "slower than the rate allows": (backlogs(node(20, **RATE, pace=0.5)), (20, 40)),
+    "other names share the queue": (backlogs(node(10, **RATE), depth=100, samples={"q": {"a": 1, "b": 4}}), (30, 30)),
+    "only parked": (backlogs(node(**RATE, holds=False), limited={"q": {"a at its rate": 90, "b": 5}}), (90, 90)),
+    "parked in turns": (backlogs(node(10, **RATE), limited={"q": {"a in turns per header t": 80}}), (90, 90)),
+    "in the delay queues": (backlogs(node(10, **RATE, parked=80)), (90, 90)),
+    "calls wait in the slots": (backlogs(node(started=9, pace=1), depth=91), (100, 100)),
+    "a pause comes on top": (backlogs(node(20, **RATE, pace=0.01, pause=500, pause_reason="quota")), (20, 520)),
+    "nothing has finished": (backlogs(node(20)), (20, None)),
+    "it waits for something else": (backlogs(node(20, **RATE, holds=False), depth=100), None),
+    "nearly done": (backlogs(node(2, **RATE)), None),
+    "a paused queue": (backlogs({**node(20, **RATE), "queues": {}}), None),
+    "an older worker": (backlogs({"queues": {"q": []}}, depth=100), None),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_tasks_and_seconds(case):
+    found, expected = CASES[case]
+    assert [(each.waiting, each.seconds) for each in found] == ([expected] if expected else [])
+
+
+def test_a_key_goes_at_its_own_pace_on_all_nodes_and_the_others_are_summed_up():
+    wait = {"name": "order of a", "holds": True, "has_keys": True, "pace_of_all_keys": 5}
+    nodes = [{**wait, "key": "c=1", "pace": 0.25, "head_age": 30}, {**wait, "pace": 0.25}]
+    parked = [{"queue": "q", "limit": "a in order", "waiting": 100, "nodes": nodes}]
+    key, rest = backlogs(parked_keys=parked, limited={"q": {"a in order": 400}})
+    assert (key.key, key.waiting, key.seconds, key.is_lower_bound) == ("c=1", 100, 200, False)
+    assert key.note == "The key's first task has been running for 30 s"
+    assert (rest.part, rest.waiting, rest.seconds, rest.is_lower_bound) == ("rest", 300, 30, True)
+
+
+@pytest.mark.parametrize(("waiting", "seconds"), [(500, 50), (1_001, DAY), (2_501, 2 * DAY + 50)])
+def test_a_daily_quota_counts_once_a_backlog_exceeds_it(waiting, seconds):
+    assert seconds_at_rates(waiting, {1: 10, DAY: 1_000}) == pytest.approx(seconds)
+
+
+def runs(first, last, seconds, *, done=True):
+    return [PastRun(at, at + seconds, done, ()) for at in range(first, last, seconds)]
+
+
+@pytest.mark.parametrize(
+    ("history", "pace"),
+    [
+        (runs(990, 1_000, 1), 1.0),
+        (runs(0, 100, 1) + runs(996, 1_000, 2), 0.5),
+        (runs(0, 900, 1) + runs(900, 1_000, 5), 0.2),
+        (runs(0, 1_000, 200), 0.005),
+        (runs(990, 1_000, 1, done=False), 0.0),
+        (runs(0, 100, 1), 0.0),
+    ],
+    ids=["a new burst", "after an idle time", "slowed down", "long runs", "only retries", "standing still"],
+)
+def test_pace(history, pace):
+    assert pace_of(history, 1_000) == pytest.approx(pace)
