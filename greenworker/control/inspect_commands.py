@@ -39,6 +39,7 @@ from greenworker.base.threads import Pacer
 from greenworker.base.units import MIB
 from greenworker.broker.connection import KOMBU_PREFIX, kombu_url
 from greenworker.broker.delivery import QueueSpec
+from greenworker.broker.limits.store import SideQueue
 from greenworker.control import arrival, checkup
 from greenworker.control.node import Node
 from greenworker.errors import BrokerError, GreenworkerError, MalformedMessage, StateFolderError
@@ -454,6 +455,13 @@ def key_counts(node: Node, side_queues: list[str] | None = None) -> Any:
     return node.key_counts.report(node.ledger.at(Stage.RUNNING, Stage.WAITING), side_queues or ())
 
 
+@commands.command("inspect", internal=True)
+def key_waits(node: Node, side_queues: list[str] | None = None) -> Any:
+    """Report what the side queues with these entries wait for, and their pace, for app/remote/vitals."""
+    sides = [SideQueue.of(entry, 0.0) for entry in side_queues or ()]
+    return {name: asdict(wait) for name, wait in node.vitals.limit_waits.of_keys(sides).items()}
+
+
 def _queue(queue: QueueSpec) -> dict[str, Any]:
     if queue.kombu_queue is not None:
         return dict(queue.kombu_queue.as_dict(recurse=True))
@@ -559,8 +567,10 @@ def services(node: Node) -> Any:
     The reply has the 20 busiest hosts, and the ten that have failed most often in a row. For each, it has the ``tasks``
     that call it, the calls ``running`` now, the ``seconds`` of a recent call, ``calls_per_minute``,
     ``refusals_per_minute``, all ``refusals`` so far, and the ``failures`` of any kind with the ``last_failure``. Under
-    ``[host PATTERN]``, it has that section as its ``reason``, the ``limit`` of its ``max_running``, the calls that are
-    ``waiting``, and the ``wait_seconds`` of a recent one. Celery nodes do not support this command.
+    ``[host PATTERN]``, it has that section as its ``reason``, the ``limit`` of its ``max_running`` with its
+    ``running_scope``, its ``rate_limit`` with its ``rate_scope``, the calls that are ``waiting``, and the
+    ``wait_seconds`` of a recent one. While no call may start, it has the remaining ``pause_seconds``, and the
+    ``pause_reason`` "Retry-After" or "quota". Celery nodes do not support this command.
     """
     return node.scheduler.statistics.services()
 

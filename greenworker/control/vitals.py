@@ -27,6 +27,7 @@ from greenworker.control.diagnosis.memory import MemorySample, find_leak
 from greenworker.control.diagnosis.stuck import STUCK_AFTER
 from greenworker.control.diagnosis.vitals import LOST_PERIOD, Run
 from greenworker.control.holds import Holds
+from greenworker.control.limit_waits import LimitsView, LimitWaits
 from greenworker.control.long_runs import LongRuns
 from greenworker.control.node import IsolationView, Node
 from greenworker.errors import GreenworkerError
@@ -97,9 +98,10 @@ class Vitals:
         self._memory_samples = 0  # taken so far
         self._is_counting = False  # a thread is asking the broker
 
-    def start(self, isolation: IsolationView) -> None:
+    def start(self, isolation: IsolationView, limits: LimitsView) -> None:
         """Start recording, until the timer stops."""
         self.isolation = isolation
+        self.limit_waits = LimitWaits(self._node, limits)
         self.holds = Holds(self._node, self._timer, isolation, self._depths)
         self._points.append(_sample(Counter(), Counter()))
         self._timer.call_later(INTERVAL, self._record)
@@ -121,10 +123,12 @@ class Vitals:
         point = _sample(self._taken(self._ended.counts), backlog)
         self._points.append(point)
         new_runs = (point.taken - before.taken).total()
-        may_have_backlog = backlog or node.pool.busy >= node.pool.size or new_runs >= BUSY_RUNS
-        if may_have_backlog and not self._is_counting:
+        may_have_backlog = backlog or before.backlog or node.pool.busy >= node.pool.size or new_runs >= BUSY_RUNS
+        if self._is_counting:  # the broker has not answered since the last sample
+            point.backlog.update(before.backlog - backlog)
+        elif may_have_backlog:
             self._is_counting = True
-            threading.Thread(target=self._add_depths, args=(point,), name="vitals", daemon=True).start()
+            threading.Thread(target=self._add_depths, args=(point, before), name="vitals", daemon=True).start()
         self._record_memory(dict(node.dispatcher.started))
 
     def _read_history(self) -> EndedRuns:
@@ -150,9 +154,12 @@ class Vitals:
         """Count by queue the tasks that have started so far: those that have ``ended``, and the running ones."""
         return ended + Counter(request.delivery.queue for request in self._node.ledger.at(Stage.RUNNING))
 
-    def _add_depths(self, point: Sample) -> None:
+    def _add_depths(self, point: Sample, before: Sample) -> None:
+        """While the broker does not answer, keep the last backlog. An empty one would begin a queue's age anew."""
         try:
-            point.backlog.update(self._depths(self._queues()))
+            queues = self._queues()
+            depths = self._depths(queues) or {name: before.backlog[name] - point.backlog[name] for name in queues}
+            point.backlog.update({name: depth for name, depth in depths.items() if depth > 0})
         finally:
             self._is_counting = False
 
@@ -223,6 +230,8 @@ class Vitals:
             "outages": self._outages(now),
             "failing_hosts": self._failing_hosts(now),
             "host_waits": self._node.scheduler.statistics.host_waits.report(),
+            "limits": [asdict(each) for each in self.limit_waits.of_names()],
+            "services": self._node.scheduler.statistics.services(),
             "has_limit_store": self.has_limit_store,
             "lost_nodes": {name: now - at for name, at in node.cluster.members.lost_since(now - LOST_PERIOD).items()},
         }

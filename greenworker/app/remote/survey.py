@@ -123,6 +123,7 @@ class Survey:
     paused_tasks: Sequence[PausedTasks] = ()
     max_running: Mapping[str, int] = field(default_factory=dict)  # by task, as set by remote control
     parked: Mapping[str, int] = field(default_factory=dict)  # the depths of the limits' side queues, by their names
+    behind_limits: Sequence[SideQueue] = ()  # those of them that no open breaker holds
 
 
 def survey(
@@ -201,6 +202,7 @@ def survey(
         ],
         {task: count for node in reported.values() for task, count in node.max_running.items()},
         {side.name: depth for side in sides if (depth := counts.queues[side.name].depth)},
+        [side for side in sides if counts.queues[side.name].depth and side.key not in breakers],
     )
 
 
@@ -248,6 +250,16 @@ def find_other_queues(app: KnowsQueues, found: Survey) -> list[str]:
     except BrokerError as exc:
         logger.warning("Cannot look for other queues, so name them with -Q: %s", exc)
         return []
+
+
+def count_other_queues(app: KnowsQueues, names: Sequence[str]) -> list[dict[str, Any]]:
+    """Return ``Deployment.unknown_queues`` for the result of ``find_other_queues``. Raise the errors of ``survey``."""
+    if not names:
+        return []
+    counts = impatient_driver(app.settings).count_queues(names).queues
+    return [
+        {"name": name, "depth": each.depth, "oldest_age": each.oldest} for name, each in counts.items() if each.depth
+    ]
 
 
 def _read_commands(settings: Settings) -> list[PersistedCommand]:

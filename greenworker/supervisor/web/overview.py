@@ -10,7 +10,7 @@ from __future__ import annotations
 import heapq
 import time
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import asdict, replace
 from operator import add, itemgetter, sub
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import greenworker
 from greenworker.base.records import record
 from greenworker.control.diagnosis.backlogs import age_of
+from greenworker.control.diagnosis.limited import limited_backlogs
 from greenworker.control.diagnosis.model import LEVELS, Deployment, Queue
 from greenworker.control.diagnosis.processes import MissingNode, SupervisorStatus, check_processes
 from greenworker.control.diagnosis.rules import check_deployment
@@ -29,6 +30,7 @@ from greenworker.protocol.metrics import LENGTH, MAX_SERIES, OTHER, TaskNumbers,
 from greenworker.protocol.results import FAILURE
 from greenworker.service.ipc import REPORT_INTERVAL
 from greenworker.supervisor.web.fleet import Fleet, reason_for, visible
+from greenworker.supervisor.web.services import sum_services
 
 if TYPE_CHECKING:
     from greenworker.supervisor.child import Child
@@ -306,8 +308,10 @@ class Overview:
             "more": {"queues": max(0, len(queues) - MAX_QUEUES)},
         }
         found = self._deployment(status, detailed)
+        status["queues"] += self._unknown_queues({queue["name"] for queue in queues})  # they have a rule of their own
         schedule = [asdict(entry) for entry in timetable(found)]
-        return {**status, "findings": worst_first(status, found), "schedule": schedule}
+        limited = [asdict(each if detailed else replace(each, key="")) for each in limited_backlogs(found)]
+        return {**status, "findings": worst_first(status, found), "schedule": schedule, "limited": limited}
 
     def missing_nodes(self) -> list[MissingNode]:
         """Return the missing nodes, except this supervisor's processes, about which it knows more."""
@@ -336,10 +340,8 @@ class Overview:
         """Return the queues with their history, and what was observed at the last poll of the nodes."""
         now = time.time()
         points = list(self.totals.minutes.points)[::-1]
-        histories = {
-            name: [(now - point.time, point.depths.get(name, 0)) for point in points]
-            for name in (points[0].depths if points else ())
-        }
+        latest = next((point.depths for point in points if point.waiting is not None), {})
+        histories = {name: _depth_history(points, name, now) for name in latest}
         queues = [read(Queue, {**row, "history": histories.get(row["name"])}) for row in rows]
         nodes = {name: node["queues"] for name, node in self.fleet.nodes.items()}
         return replace(self.fleet.observed, time=now, queues=queues, nodes=nodes)
@@ -359,16 +361,17 @@ class Overview:
         }
 
     def services(self) -> list[dict[str, Any]]:
-        """Return the busiest hosts that tasks call, summed over the workers: see ``inspect services``."""
-        by_host: dict[str, list[Mapping[str, Any]]] = {}
-        for child in self.workers:
-            for host, row in child.metrics.get("services", {}).items():
-                by_host.setdefault(host, []).append(row)
-        return [_service(host, rows) for host, rows in list(by_host.items())[:MAX_SERIES]]
+        """Return the busiest hosts that tasks call, summed over all nodes. Our workers' own reports are newer."""
+        own = set(map(name_of, self.workers))
+        others = [node.services for name, node in self.fleet.observed.vitals.items() if name not in own]
+        return sum_services([*self._own_services(), *others])
+
+    def _own_services(self) -> list[Mapping[str, Mapping[str, Any]]]:
+        return [child.metrics.get("services", {}) for child in self.workers]
 
     def measured_services(self) -> list[dict[str, Any]]:
         """Return those that may label a metric. A crawler's busiest hosts keep changing, and each would be a series."""
-        services = self.services()
+        services = sum_services(self._own_services())  # whoever reads the metrics adds up the supervisors
         for each in services:
             if len(self._measured_hosts) < MAX_SERIES:
                 self._measured_hosts.add(each["host"])
@@ -421,6 +424,23 @@ class Overview:
         oldest = {queue.name: age_of(found, queue) or None for queue in found.queues}
         return [{**queue, "oldest_age": oldest[queue["name"]]} for queue in queues]
 
+    def _unknown_queues(self, known: Container[str]) -> list[dict[str, Any]]:
+        """Return rows like those of ``queues``, for the queues with tasks that no app or node names."""
+        return [
+            {
+                **dict.fromkeys(("dead", "demand", "paused_since", "delayed")),
+                "name": queue.name,
+                "depth": queue.depth,
+                "oldest_age": queue.oldest_age or None,
+                "is_oldest_exact": bool(queue.oldest_age),
+                "prefetched": 0,
+                "paused": False,
+                "consumers": 0,
+            }
+            for queue in self.fleet.observed.unknown_queues
+            if queue.name not in known
+        ]
+
     def process(self, child: Child) -> dict[str, Any]:
         """Return the status of one worker process."""
         now, report, metrics = time.monotonic(), child.report, child.metrics
@@ -465,30 +485,30 @@ def worst_first(status: Mapping[str, Any], found: Deployment) -> list[dict[str, 
     return [asdict(each) for each in labelled[:MAX_FINDINGS]]
 
 
+def _depth_history(points: Sequence[Point], queue: str, now: float) -> list[tuple[float, int]]:
+    """Return pairs of seconds ago and depth, the latest first like ``points``.
+
+    A queue is not empty while the broker cannot be asked. But if most of it is gone afterwards, the broker may have
+    lost its messages, and the present ones may be new.
+    """
+    history: list[tuple[float, int]] = []
+    is_before_outage = False
+    for point in points:
+        depth = point.depths.get(queue, 0)
+        if point.waiting is not None:
+            if is_before_outage and history and depth > 2 * history[-1][1]:
+                break
+            history.append((now - point.time, depth))
+        is_before_outage = point.waiting is None
+    return history
+
+
 def _without_lines(node: NodeVitals) -> NodeVitals:
     tasks = {
         name: replace(task, line=None, oldest=task.oldest and replace(task.oldest, line=None))
         for name, task in node.tasks.items()
     }
     return replace(node, tasks=tasks)
-
-
-def _service(host: str, rows: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    seconds = [row["seconds"] for row in rows if row["seconds"] is not None]
-    return {
-        "host": host,
-        "tasks": sorted({task for row in rows for task in row["tasks"]}),
-        **{
-            key: sum(row[key] for row in rows)
-            for key in ("running", "calls_per_minute", "refusals_per_minute", "refusals", "failures", "waiting")
-        },
-        "wait_seconds": max(filter(None, (row["wait_seconds"] for row in rows)), default=None),
-        "last_failure": max(rows, key=lambda row: row["failures"])["last_failure"],
-        "seconds": sum(seconds) / len(seconds) if seconds else None,
-        # All processes of a worker have the same section, and share its limit.
-        "limit": max(filter(None, (row["limit"] for row in rows)), default=None),
-        "reason": max(row["reason"] for row in rows),
-    }
 
 
 def _task(name: str, all_time: TaskNumbers, recent: TaskNumbers, running: int) -> dict[str, Any]:
