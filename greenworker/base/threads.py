@@ -34,7 +34,7 @@ RESTART_DELAY = 1.0  # seconds before a failed loop is restarted
 # adds it to a green thread's queue: not every backend can wake a greenlet from there.
 IDLE_INTERVAL = 5.0
 
-YIELD_INTERVAL = 0.02  # seconds of work between a Pacer's yields
+YIELD_INTERVAL = 0.02  # seconds of work between a Yielder's yields
 
 
 def yield_to_hub() -> None:
@@ -67,7 +67,7 @@ def run_with_restart(
             return
 
 
-class Pacer:
+class Yielder:
     """Yields to other green threads at regular intervals during a long CPU-bound loop."""
 
     def __init__(self) -> None:

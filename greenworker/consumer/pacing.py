@@ -67,7 +67,7 @@ class Load(NamedTuple):
     finished: int = 0  # in total
 
 
-class Pacer:
+class PrefetchPacer:
     """Computes ``count``. With ``looks_ahead`` off, it covers only the tasks that can start now.
 
     If it ``pulls``, the first worker to ask could get a whole burst, so it takes no more ahead than half of what is
@@ -164,7 +164,7 @@ class Pacer:
         return round((finished - before) * HORIZON / seconds)
 
 
-class OrderedPacer(Pacer):
+class OrderedPacer(PrefetchPacer):
     """The pacer for one of several processes. ``shrink_delay`` is the least time between its cuts of the count."""
 
     def __init__(self, slots: int, shrink_delay: float) -> None:
@@ -196,7 +196,7 @@ class OrderedPacer(Pacer):
 
 
 class Pacing:
-    """Measures the worker's load for a Pacer and a LookAhead, and acts on their answers. Used only by the loop."""
+    """Measures the worker's load for a PrefetchPacer and a LookAhead, and acts on their answers. Only for the loop."""
 
     def __init__(self, parts: WorkerParts, intake: Intake, prefetch: Prefetch, queues: ConsumedQueues) -> None:
         self._intake = intake
@@ -209,7 +209,7 @@ class Pacing:
             self._returning = Returning.RELEASE
         elif parts.app.publisher.can_park:
             self._returning = Returning.REPUBLISH
-        self._pacer: Pacer | None = None
+        self._pacer: PrefetchPacer | None = None
         self._look_ahead: LookAhead | None = None
         self._limits: dict[str, int] = {}  # of the queues, as the source has them
         self._needs_review = parts.services.fair is not None
@@ -244,7 +244,7 @@ class Pacing:
             )
         parts.services.dispatcher.can_search = can_release and self._look_ahead is not None
 
-    def _make_pacer(self) -> Pacer:
+    def _make_pacer(self) -> PrefetchPacer:
         slots = self._parts.pool.size
         can_release = self._returning is Returning.RELEASE
         if self._keeps_order():
@@ -255,7 +255,7 @@ class Pacing:
         min_ahead = MIN_AHEAD
         if self._returning is Returning.REPUBLISH:
             min_ahead = MIN_KEPT
-        return Pacer(slots, looks_ahead=not self._disabled, pulls=can_release, min_ahead=min_ahead)
+        return PrefetchPacer(slots, looks_ahead=not self._disabled, pulls=can_release, min_ahead=min_ahead)
 
     def _keeps_order(self) -> bool:
         """Return whether other processes of this worker share its queues, and there is an order to keep."""

@@ -35,7 +35,7 @@ from greenworker.app.remote.commands import COUNT, ID, NAME, OPTION, YES_NO, Arg
 from greenworker.app.services import driver_for, limit_store, publisher_options
 from greenworker.base import patterns
 from greenworker.base.resources import resident_bytes
-from greenworker.base.threads import Pacer
+from greenworker.base.threads import Yielder
 from greenworker.base.units import MIB
 from greenworker.broker.connection import KOMBU_PREFIX, kombu_url
 from greenworker.broker.delivery import QueueSpec
@@ -123,12 +123,12 @@ def _parked(node: Node, listed: set[tuple[str, str]]) -> Iterator[dict[str, Any]
     ``listed`` has the ids and ETAs that are listed already.
     """
     now = datetime.now(UTC)
-    pacer = Pacer()
+    yielder = Yielder()
     settings, queues = node.settings, node.consumer.queues
     names = list(dict.fromkeys([*(spec.name for spec in queues.specs), *queues.paused]))
     with closing(driver_for(settings).read_parked(names, publisher_options(settings))) as parked:
         for queue, envelope in itertools.islice(parked, MAX_LISTED_PARKED):
-            pacer.step()
+            yielder.step()
             try:
                 message = decode_task(envelope, settings.broker.accept, Limits.of(settings.worker))
             except MalformedMessage:
@@ -309,11 +309,11 @@ def complete_ids(node: Node, ids: list[str]) -> Any:
 
 def _requests_in(node: Node, state: str) -> Iterator[Request]:
     """Yield the first MAX_LISTED_TASKS requests in this state, and let tasks run while they are described."""
-    pacer = Pacer()
+    yielder = Yielder()
     requests = (each for each in node.ledger.at(*HELD_STAGES) if _state_of(each) == state)
     for request in itertools.islice(requests, MAX_LISTED_TASKS):
         yield request
-        pacer.step()
+        yielder.step()
 
 
 def _state_of(request: Request) -> str:

@@ -392,6 +392,7 @@ def _read(  # noqa: PLR0912, PLR0915 - a helper would cost every message a call
         args = sequence(args, "args") or []
     if kwargs or type(kwargs) is not dict:
         kwargs = keyword_arguments(kwargs)
+
     message = TaskMessage(task_id, task, args, kwargs)
     # Assigning the other fields takes half the time of passing them to the constructor.
     message.protocol = protocol
@@ -401,7 +402,7 @@ def _read(  # noqa: PLR0912, PLR0915 - a helper would cost every message a call
     _read_texts(message, source, _TEXTS)
     for name, read in _OPTIONAL:
         value = get(name)
-        if value is not None and value is not getattr(message, name):
+        if value is not None and value is not getattr(message, name):  # a default, such as 0 retries, needs no check
             setattr(message, name, read(value, name))
     ignore_result = get("ignore_result")
     if ignore_result is not None and type(ignore_result) is not bool:
@@ -409,7 +410,7 @@ def _read(  # noqa: PLR0912, PLR0915 - a helper would cost every message a call
     message.ignore_result = ignore_result
     if not message.stamps:
         message.stamps = None
-    if "taskset" in source and not message.group:
+    if "taskset" in source and not message.group:  # its name in protocol 1
         message.group = text(get("taskset"), "group")
     expires = get("expires")
     if expires is not None:
@@ -420,6 +421,7 @@ def _read(  # noqa: PLR0912, PLR0915 - a helper would cost every message a call
     limits = get("timelimit")
     if limits is not None and limits != _NO_TIME_LIMIT:
         message.time_limit, message.soft_time_limit = time_limits(limits)
+
     message.sent_at = envelope.properties.get("timestamp")
     _read_texts(message, envelope.properties, _TEXT_PROPERTIES)
     message.reply_to = message.reply_to or None
@@ -429,6 +431,7 @@ def _read(  # noqa: PLR0912, PLR0915 - a helper would cost every message a call
     if not is_default_priority:
         priority = priority_of(priority)
     message.priority = priority
+
     linked = None
     if embed != _NO_LINKS:
         linked = mapping(embed, "embed")

@@ -36,7 +36,7 @@ from greenworker.execution.coroutines import MainThreadRunner
 from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.isolation.children.channel import (
     INTERRUPT_SIGNAL,
-    Call,
+    FunctionCall,
     Job,
     JobResult,
     Packed,
@@ -118,7 +118,7 @@ def serve_child(worker: WorkController, index: int, jobs: int, reports: int, *ca
         while True:
             child.coroutines.run_until_readable(jobs)
             job = receiver.receive()
-            if type(job) is Call:
+            if type(job) is FunctionCall:
                 child.call(job)
             else:
                 child.run_in_context(Job.unflatten(*job))
@@ -235,7 +235,7 @@ class ChildWorker:
         else:
             copy_context().run(self.run, job)
 
-    def call(self, job: Call) -> None:
+    def call(self, job: FunctionCall) -> None:
         """Call a strategy's function, and report its result. No middleware sees it."""
         value = job.function()
         flush_streams()

@@ -29,7 +29,7 @@ from kombu.clocks import LamportClock
 from greenworker.base.clock import Ticker
 from greenworker.base.threads import yield_to_hub
 from greenworker.bootsteps import Step
-from greenworker.broker.sqlite.database import DAMAGED, Database, DatabaseOptions, Schema, primary_code
+from greenworker.broker.sqlite.database import DAMAGED, DatabaseOptions, Schema, SqliteDatabase, primary_code
 from greenworker.errors import StateFolderError
 from greenworker.execution.revocations import Revocations
 from greenworker.execution.state_table import StateTable
@@ -83,7 +83,7 @@ class StateFile:
         self._owner = owner
         self._prefix = ""  # set by ``open``
         self._tables: dict[str, StateTable] = {}
-        self._database: Database | None = None  # None if it is closed or cannot be opened
+        self._database: SqliteDatabase | None = None  # None if it is closed or cannot be opened
         self._stale = False  # the file is missing some changes
 
     def table(self, name: str) -> StateTable:
@@ -116,7 +116,7 @@ class StateFile:
 
     def _load(self) -> None:
         options = DatabaseOptions(STATE_FILE, SCHEMA, StateFolderError, create=True, lock_timeout=LOCK_TIMEOUT)
-        database = Database(self.path, options)
+        database = SqliteDatabase(self.path, options)
         try:
             (result,) = database.read("PRAGMA quick_check(1)")[0]
             if result != "ok":
@@ -170,7 +170,7 @@ class StateFile:
                 logger.warning("This node's state file is writable again and up to date: %s", self.path)
             self._stale = False
 
-    def _write_all(self, database: Database) -> None:
+    def _write_all(self, database: SqliteDatabase) -> None:
         """Rewrite all entries, and only then delete the old rows, so that a kill in between loses nothing."""
         (before,) = database.read("SELECT coalesce(max(position), 0) FROM kept")[0]
         for name, table in self._tables.items():
@@ -180,7 +180,7 @@ class StateFile:
             connection.executemany("DELETE FROM kept WHERE name = ? AND position <= ?", old_rows)
 
 
-def _register(database: Database, owner: StateOwner) -> str:
+def _register(database: SqliteDatabase, owner: StateOwner) -> str:
     """Store the owner's current addresses, and return its prefix."""
     with database.transaction() as connection:
         rows = connection.execute(_SELECT, (OWNERS,)).fetchall()
@@ -211,7 +211,7 @@ def _rows(name: str, entries: Mapping[str, Any]) -> Iterator[tuple[str, str, str
     return ((name, key, json.dumps(value)) for key, value in entries.items())
 
 
-def _change(database: Database, removed: Sequence[tuple[str, str]], put: Iterator[tuple[str, str, str]]) -> None:
+def _change(database: SqliteDatabase, removed: Sequence[tuple[str, str]], put: Iterator[tuple[str, str, str]]) -> None:
     """Write the changes in transactions of CHUNK rows, yielding after each."""
     if removed:
         with database.transaction() as connection:

@@ -91,8 +91,9 @@ def make_pool(
         return SoloPool(capabilities, wake, keep_alive)
     if capabilities.green and reuse and keeps_context is not None:
         return KeepingPool(backend.make_runner(), size, capabilities, keeps_context)
-    pool_class = SlotPool if capabilities.green else ThreadPool
-    return pool_class(backend.make_runner(), size, capabilities, reuse=reuse)
+    if capabilities.green:
+        return SlotPool(backend.make_runner(), size, capabilities, reuse=reuse)
+    return ThreadPool(backend.make_runner(), size, capabilities, reuse=reuse)
 
 
 class PoolStep(Step[WorkController]):
@@ -109,18 +110,22 @@ class PoolStep(Step[WorkController]):
         parent.backend.track_timeouts()
         origin = parent.settings.origin("worker", "keep_context")
         is_explicit = origin.is_set_by_operator or parent.baseline.pool is None  # only Celery projects default to it
-        limits = KeepingLimits(parent.baseline, is_explicit, worker.max_tasks_per_child)
+        limits = None
+        if worker.keep_context:
+            limits = KeepingLimits(parent.baseline, is_explicit, worker.max_tasks_per_child)
         self.pool = make_pool(
             worker.pool,
             parent.backend,
             worker.slots.minimum,
             reuse=worker.reuse_greenlets,
-            keeps_context=limits if worker.keep_context else None,
+            keeps_context=limits,
             wake=parent.wake,
             keep_alive=parent.keep_alive,
         )
         self.pool_size = PoolSize(self.pool, worker.autoscale, parent.wake)
-        hang_after = parent.settings.guardian.hang_after if parent.exits_if_hung else math.inf
+        hang_after = math.inf
+        if parent.exits_if_hung:
+            hang_after = parent.settings.guardian.hang_after
 
         def blame(task_id: str) -> None:
             parent.execution.blame(task_id)  # the consumer step creates that later
@@ -286,16 +291,21 @@ def _worker_parts(worker: WorkController, state: StateDB, execution: Execution) 
         revocations=state.revocations,
         paused_queues=state.paused_queues,
         changed_at=state.changed_at,
-        # The supervisor, or else this process, outlives reloads and recycling but not a restart of the service.
-        queue_changes=QueueChanges(
-            state.changed_queues, this_process() if worker.family == worker.hostname else worker.family
-        ),
+        queue_changes=QueueChanges(state.changed_queues, _owner_of_queue_changes(worker)),
         task_limits=execution.task_limits,
         task_controls=execution.task_controls,
         logical_clock=state.logical_clock,
         broadcasts=execution.broadcasts,
         events=execution.events,
     )
+
+
+def _owner_of_queue_changes(worker: WorkController) -> str:
+    """The supervisor, or else this process, outlives reloads and recycling but not a restart of the service."""
+    has_supervisor = worker.family != worker.hostname
+    if has_supervisor:
+        return worker.family
+    return this_process()
 
 
 def check_steps(settings: Settings, app: App | None = None, more: Mapping[str, Iterable[Any]] | None = None) -> None:
@@ -308,11 +318,13 @@ def check_steps(settings: Settings, app: App | None = None, more: Mapping[str, I
     problems: list[str] = []
     blueprints = (("worker", settings.worker.steps, STEPS), ("consumer", settings.consumer.steps, CONSUMER_STEPS))
     for section, named, builtin in blueprints:
-        in_code = () if app is None else app.steps[section]
+        steps: list[Any] = [*named]
+        if app is not None:
+            steps += app.steps[section]
+        if more is not None:
+            steps += more.get(section, ())
         try:
-            order_steps(
-                section.title(), builtin, load_user_steps(section, (*named, *in_code, *(more or {}).get(section, ())))
-            )
+            order_steps(section.title(), builtin, load_user_steps(section, steps))
         except SettingsError as exc:
             problems += exc.problems
     try:

@@ -12,7 +12,7 @@ from greenworker.app.remote.dead_letters import CHUNK, FoundDeadLetter
 from greenworker.app.services import failed_store
 from greenworker.base.clock import SystemClock
 from greenworker.base.records import record
-from greenworker.base.threads import Pacer
+from greenworker.base.threads import Yielder
 from greenworker.broker.dead_letters import DeadLetter, DeadQueue
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import EncodeError, MalformedMessage, UsageError
@@ -47,13 +47,13 @@ class FailedTask(FoundDeadLetter):
 
 def find_failed(app: HasQueues, queues: Sequence[str], exit_stack: contextlib.ExitStack) -> Iterator[FailedTask]:
     """Yield the failed tasks of ``queues``. On RabbitMQ, other readers wait until ``exit_stack`` closes."""
-    store, pacer = failed_store(app.settings), Pacer()
+    store, yielder = failed_store(app.settings), Yielder()
     if store is None:
         raise UsageError(f"{NEEDS_BROKER}, not on {mask(app.settings.broker.url)}")
     for opened in store.open(queues):
         exit_stack.callback(opened.close)
         for stored in opened.browse():
-            pacer.step()
+            yielder.step()
             try:
                 letter, info, details = unpack_failure(stored.envelope.body, queues[0])
             except MalformedMessage as exc:
@@ -77,9 +77,9 @@ class RetryPlan:
         self._duplicates: list[FailedTask] = []
         chosen: dict[tuple[str, str, str | bytes], FailedTask] = {}
         specs = {name: app.queue_spec(name) for name in {task.content.last_death.queue for task in tasks}}
-        now, pacer = SystemClock().utcnow(), Pacer()
+        now, yielder = SystemClock().utcnow(), Yielder()
         for task in tasks:
-            pacer.step()
+            yielder.step()
             details, letter = task.details, task.letter.envelope
             was_revoked = is_revoked(details.id, details.stamps, task.timestamp)
             reason = "revoked" if was_revoked else reason_to_skip(task, now.timestamp())

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
 
 from greenworker.app.client import Client
-from greenworker.base.threads import Pacer, QueueThread
+from greenworker.base.threads import QueueThread, Yielder
 from greenworker.errors import GreenworkerError, TaskRevokedError
 from greenworker.protocol.results import READY_STATES, REVOKED, STARTED, ResultMeta
 from greenworker.settings.urls import is_rpc
@@ -73,9 +73,9 @@ class RevokedResults:
         return (task_id for task_id, meta in self._read(ids) if _may_be_waiting(meta))
 
     def _read(self, ids: Sequence[str]) -> Iterator[tuple[str, ResultMeta | None]]:
-        pacer = Pacer()
+        yielder = Yielder()
         for task_id in ids:
-            pacer.step()
+            yielder.step()
             yield task_id, self._app.results.get(task_id)
 
 

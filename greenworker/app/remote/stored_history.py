@@ -17,7 +17,7 @@ from operator import itemgetter
 from typing import Any
 
 from greenworker.app.remote.deploys import Deploys, compare
-from greenworker.base.threads import Pacer
+from greenworker.base.threads import Yielder
 from greenworker.broker.history import HistoryStore
 from greenworker.protocol.costs import add_costs, breakdown_of, describe_tasks, summary_of
 from greenworker.protocol.history import FIELDS, PERIODS, RUNS, SHORT_PERIOD, SPANS, PeriodCosts, Query, term, unpack
@@ -117,9 +117,9 @@ class HistoryReader:
         until: float = math.inf,
     ) -> Iterator[tuple[float, Decoded | None]]:
         """Like ``HistoryStore.read``, but pass each chunk's JSON through ``decode``."""
-        pacer = Pacer()
+        yielder = Yielder()
         for stored_at, data in self._store.read(series, terms, since - CLOCK_SLACK, until):
-            pacer.step()
+            yielder.step()
             if time.monotonic() > self._deadline:
                 self.cut_at = self.cut_at or stored_at
                 return

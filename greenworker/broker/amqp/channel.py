@@ -90,6 +90,7 @@ class Settlements:
         acked, requeued, discarded = self._take()
         lowest = next(iter(self._unsettled), _NO_TAG)
         frames = [self._frame(_NACK_METHOD, tag, _SINGLE) for tag in discarded]
+        # One frame for many tags settles all lower ones too. So it must come last, and only the larger kind gets one.
         if len(requeued) > len(acked):
             frames += [self._frame(_ACK_METHOD, tag, _SINGLE) for tag in acked]
             frames += self._batch_frames(_NACK_METHOD, requeued, lowest, _REQUEUE)
@@ -252,6 +253,7 @@ class _QueueSink:
         channel = self._channel
         receiver = self._receiver
         channel.settlements.delivered(tag, len(body))
+        # A single message is never too large, or it could not be received at all.
         is_excess = receiver.max_bytes and channel.settlements.bytes > max(receiver.max_bytes, len(body))
         if receiver.requeuing or self.requeuing or is_excess:
             channel.settlements.put(tag, Settlement.REQUEUE)
@@ -387,7 +389,8 @@ class TaskChannel(_BaseChannel):
         changed, it uses the channel's limit too. So it does after a pause, since a new window would not count the
         messages that are still here.
         """
-        has_changed = self._shared_limit or any(self.window(queue) not in {0, limit} for queue in self._consumers)
+        has_other_window = any(self.window(queue) not in {0, limit} for queue in self._consumers)
+        has_changed = self._shared_limit or has_other_window
         if len(queues) == 1 and not has_changed and not self._has_left_over():
             self._replace(queues[0], limit)
             return

@@ -8,7 +8,7 @@ from uuid import uuid4
 
 from greenworker.broker.beat import BeatOptions, LeaseExpiredError, Progress, Tick
 from greenworker.broker.postgresql.publishing import Batch, announce
-from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.server import PostgresDatabase
 from greenworker.broker.postgresql.session import CLOSE_TIMEOUT
 from greenworker.broker.sql.content import publication_of
 from greenworker.broker.sql.publisher import marking_unpublished
@@ -20,7 +20,7 @@ _ADVANCE = "SELECT * FROM greenworker.advance_beat($1, $2, $3, $4, $5)"
 class PostgresBeatStore:
     """Implements broker/beat.BeatStore."""
 
-    def __init__(self, database: Database, options: BeatOptions) -> None:
+    def __init__(self, database: PostgresDatabase, options: BeatOptions) -> None:
         self._database = database
         self._app = options.app
         self._lease_timeout = options.lease_timeout

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from greenworker.broker.history import HistoryStore
     from greenworker.broker.limits.store import LimitStore, LimitStoreOptions
     from greenworker.broker.postgresql.queues import PostgresQueues
-    from greenworker.broker.postgresql.server import Database
+    from greenworker.broker.postgresql.server import PostgresDatabase
     from greenworker.broker.publisher import Publisher, PublisherOptions
     from greenworker.broker.results.store import ResultsOptions, ResultStore
     from greenworker.broker.source import Source, SourceOptions
@@ -43,11 +43,11 @@ class PostgresDriver(SqlDriver):
                 raise SettingsError([f"[{connecting.section}]: a store in PostgreSQL {needs}"])
             raise LoginRefusedError(f"{self.address.name}: its transport {needs}")
 
-    def database(self, error: type[Exception] | None = None) -> Database:
+    def database(self, error: type[Exception] | None = None) -> PostgresDatabase:
         """Return a handle, for the caller to close, whose calls raise ``error`` instead of BrokerError."""
-        from greenworker.broker.postgresql.server import Database
+        from greenworker.broker.postgresql.server import PostgresDatabase
 
-        return Database(self.address, self.connecting.connect_timeout, error)
+        return PostgresDatabase(self.address, self.connecting.connect_timeout, error)
 
     @staticmethod
     def open(url: str, connecting: ConnectionOptions) -> Any:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from greenworker.broker.health import BrokerCounts, QueueCounts, ServerHealth
 from greenworker.broker.postgresql.publishing import NAME
 from greenworker.broker.postgresql.queues import PARKED, READY
-from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.server import PostgresDatabase
 from greenworker.broker.postgresql.values import TextArray
 from greenworker.broker.virtual import decode_message
 
@@ -57,7 +57,7 @@ _SAMPLE = f"""
     ))"""
 
 
-def read_health(database: Database) -> ServerHealth:
+def read_health(database: PostgresDatabase) -> ServerHealth:
     """See Driver.health."""
     holder = database.value(_OLDEST_SNAPSHOT, OLD_TRANSACTIONS, OLD_SECONDS)
     before = time.time()
@@ -72,7 +72,7 @@ def read_health(database: Database) -> ServerHealth:
     )
 
 
-def count_queues(database: Database, queues: Sequence[str]) -> BrokerCounts:
+def count_queues(database: PostgresDatabase, queues: Sequence[str]) -> BrokerCounts:
     """See Driver.count_queues."""
     parked = {name: (count, due) for name, count, due in database.call(_PARKED_COUNTS, timeout=COUNT_TIMEOUT)}
     depths: dict[str, int] = dict(database.call(_DEPTHS, TextArray(queues), timeout=COUNT_TIMEOUT))
@@ -87,7 +87,7 @@ def count_queues(database: Database, queues: Sequence[str]) -> BrokerCounts:
     return BrokerCounts(counts, sum(count for count, _ in parked.values()))
 
 
-def sample_tasks(database: Database, queue: str, size: int) -> list[str]:
+def sample_tasks(database: PostgresDatabase, queue: str, size: int) -> list[str]:
     """See Driver.sample_tasks."""
     return [name for (head,) in database.call(_SAMPLE, queue, size) if (name := _task_of(head))]
 

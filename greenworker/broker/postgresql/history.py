@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from greenworker.broker.history import Chunk
 from greenworker.broker.postgresql.limits import Scope
-from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.server import PostgresDatabase
 
 PAGE_SIZE = 2_000  # chunks whose terms one query checks
 ANY_COUNT = 2**31 - 1
@@ -18,7 +18,7 @@ OVERHEAD_BYTES = 200  # the row's other columns, and its entries in the indexes
 class PostgresHistory:
     """Implements broker/history.HistoryStore."""
 
-    def __init__(self, database: Database, scope: Scope) -> None:
+    def __init__(self, database: PostgresDatabase, scope: Scope) -> None:
         self._database = database
         self._scope = scope
 

@@ -30,7 +30,7 @@ from greenworker.broker.limits.store import (
     TaskLocation,
 )
 from greenworker.broker.postgresql.long_names import DIGEST_PREFIX, index_key, paired_key
-from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.server import PostgresDatabase
 from greenworker.broker.postgresql.transactions import joined
 from greenworker.broker.postgresql.values import TextArray
 from greenworker.errors import BrokerError, LimitBrokerError
@@ -88,7 +88,7 @@ class Scope:
 class PostgresLimits:
     """Implements LimitStore (broker/limits/store.py). ``database`` must raise LimitStoreError."""
 
-    def __init__(self, database: Database, scope: Scope, *, joins: bool = False) -> None:
+    def __init__(self, database: PostgresDatabase, scope: Scope, *, joins: bool = False) -> None:
         """For ``joins``, see LimitStoreOptions.joins_transactions."""
         self._database = database
         self._joins = joins

@@ -9,7 +9,7 @@ from greenworker.broker.batcher import PublishBatcher
 from greenworker.broker.postgresql.connection import InterruptedCallError, InvalidDataError
 from greenworker.broker.postgresql.publishing import publish
 from greenworker.broker.postgresql.queues import PostgresQueues
-from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.server import PostgresDatabase
 from greenworker.broker.postgresql.transactions import Transaction, joined
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.broker.sql.content import publication_of
@@ -24,7 +24,7 @@ class PostgresPublisher(SqlPublisher):
 
     batch_size = 500
 
-    def __init__(self, database: Database, options: PublisherOptions) -> None:
+    def __init__(self, database: PostgresDatabase, options: PublisherOptions) -> None:
         super().__init__((database.address.url, database.address.schema))
         self._database = database
         self._timeout = options.timeout

@@ -19,7 +19,7 @@ from greenworker.broker.postgresql.connection import (
     UnavailableError,
 )
 from greenworker.broker.postgresql.notifications import MAX_ANNOUNCED, NOTIFY
-from greenworker.broker.postgresql.server import CALL_TIMEOUT, Database
+from greenworker.broker.postgresql.server import CALL_TIMEOUT, PostgresDatabase
 from greenworker.broker.postgresql.values import TextArray
 from greenworker.broker.sql.store import Publication, declaration_for, parse_tag, unroutable
 from greenworker.errors import BrokerError
@@ -100,7 +100,7 @@ class UnconfirmedError(InterruptedCallError):
 
 
 def publish(
-    database: Database,
+    database: PostgresDatabase,
     publications: Sequence[Publication],
     timeout: float,
     *,
@@ -146,7 +146,7 @@ def publish(
     return reached
 
 
-def announce(database: Database, queues: Collection[str] | None) -> None:
+def announce(database: PostgresDatabase, queues: Collection[str] | None) -> None:
     """Tell consumers that these queues, or any, have got messages. Never raises BrokerError."""
     server = database.server
     due = None if queues is None else server.throttle.due(queues)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.failed_tasks import MAX_BYTES, MAX_TASKS, StoredFailure
 from greenworker.broker.postgresql.publishing import NAME, announce, publish
-from greenworker.broker.postgresql.server import CALL_TIMEOUT, Database
+from greenworker.broker.postgresql.server import CALL_TIMEOUT, PostgresDatabase
 from greenworker.broker.postgresql.session import KombuSession, Redeclare, message_of, tag_arrays
 from greenworker.broker.sql.admin import SqlDeadQueue
 from greenworker.broker.sql.store import CLAIM_BYTES, ClaimedMessage, Publication, QueueDeclaration
@@ -54,7 +54,7 @@ class PostgresQueues:
 
     name = NAME
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: PostgresDatabase) -> None:
         self.database = database
 
     def declare_queue(self, queue: QueueDeclaration) -> None:

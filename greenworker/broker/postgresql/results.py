@@ -10,7 +10,7 @@ from typing import Any
 
 from greenworker.broker.postgresql.connection import InvalidDataError, Row
 from greenworker.broker.postgresql.long_names import index_key, paired_key
-from greenworker.broker.postgresql.server import IDENTITY, Database
+from greenworker.broker.postgresql.server import IDENTITY, PostgresDatabase
 from greenworker.broker.postgresql.transactions import Transaction, joined
 from greenworker.broker.postgresql.values import TextArray
 from greenworker.broker.results.groups import ENDED_LIFETIME, by_chord, chord_lifetime
@@ -57,7 +57,7 @@ class PostgresResults(PolledResults):
 
     groups: PostgresGroups
 
-    def __init__(self, database: Database, options: ResultsOptions) -> None:
+    def __init__(self, database: PostgresDatabase, options: ResultsOptions) -> None:
         super().__init__(mask_url(database.address.url), options)
         self._database = database
         self.groups = PostgresGroups(database, options.expires)
@@ -89,7 +89,7 @@ class PostgresResults(PolledResults):
         return None if found is None else self.decode(task_id, found)
 
     @staticmethod
-    def _read(database: Database | Transaction, task_ids: Sequence[str]) -> dict[str, Document]:
+    def _read(database: PostgresDatabase | Transaction, task_ids: Sequence[str]) -> dict[str, Document]:
         ids = {index_key(task_id): task_id for task_id in task_ids}
         return {ids[key]: Document(*document) for key, *document in database.call(_READ, TextArray(ids))}
 
@@ -113,7 +113,7 @@ class PostgresResults(PolledResults):
             errors.update(self.write([record]))
         return errors
 
-    def _write(self, database: Database | Transaction, records: Sequence[Record]) -> None:
+    def _write(self, database: PostgresDatabase | Transaction, records: Sequence[Record]) -> None:
         latest: dict[str, Record] = {}  # a statement cannot write a row twice
         for record in records:
             if latest.setdefault(record.task_id, record).meta.status != SUCCESS:
@@ -133,7 +133,7 @@ class PostgresResults(PolledResults):
         ]
         documents = b"".join(each.body for each in latest.values())
         [(identity, now)] = database.call(_WRITE_AND_TIME, rows, documents, self.options.expires or math.inf)
-        if isinstance(database, Database):
+        if isinstance(database, PostgresDatabase):
             database.server.result_times[identity] = now
 
     def maintain(self) -> float:
@@ -159,7 +159,7 @@ def _placed(records: Sequence[Record]) -> Iterator[tuple[Record, dict[str, int]]
 class PostgresGroups:
     """Implements GroupStore (broker/results/groups.py)."""
 
-    def __init__(self, database: Database, expires: float | None) -> None:
+    def __init__(self, database: PostgresDatabase, expires: float | None) -> None:
         self._database = database
         self._expires = expires or math.inf
         self._lifetime = chord_lifetime(expires) or math.inf

@@ -83,7 +83,7 @@ class Server:
         self._pool = _new_pool()
         self._withheld_until: float | None = None  # monotonic; set while we hold one of the pool's permits back
         self._pooled: weakref.WeakSet[Connection] = weakref.WeakSet()
-        self._users: weakref.WeakSet[Database] = weakref.WeakSet()
+        self._users: weakref.WeakSet[PostgresDatabase] = weakref.WeakSet()
         self._lock = threading.Lock()  # guards the four above
         self._blocking: list[BlockingConnection] = []  # at most one; taken out while a native thread uses it
 
@@ -122,12 +122,12 @@ class Server:
         except BrokerError as exc:  # an outage, which the caller's own error reports
             logger.debug("Cannot tell whether the pooler is full: %s", exc)
 
-    def add_user(self, user: Database) -> None:
+    def add_user(self, user: PostgresDatabase) -> None:
         self._login.alias = self._login.alias or user.address.joined_alias
         with self._lock:
             self._users.add(user)
 
-    def remove_user(self, user: Database) -> None:
+    def remove_user(self, user: PostgresDatabase) -> None:
         """After the last one, close the connections."""
         with self._lock:
             self._users.discard(user)
@@ -307,7 +307,7 @@ def _new_pool() -> ConnectionPool[Connection]:
     return ConnectionPool(POOL_SIZE, error=UnavailableError, error_prefix="PostgreSQL", setting="it is slow or away")
 
 
-class Database:
+class PostgresDatabase:
     """One user's handle on the shared connections. Thread-safe, and usable after ``close`` and after a fork."""
 
     def __init__(self, address: Address, connect_timeout: float, error: type[Exception] | None = None) -> None:
@@ -334,9 +334,9 @@ class Database:
         key = os.getpid(), address.url, address.schema, address.django_alias, address.password_provider
         return _servers.get(key) or _servers.setdefault(key, Server(address, self._connect_timeout))
 
-    def copy(self) -> Database:
+    def copy(self) -> PostgresDatabase:
         """Return another handle, for the caller to close."""
-        return Database(self.address, self._connect_timeout, self._error)
+        return PostgresDatabase(self.address, self._connect_timeout, self._error)
 
     def connect(self) -> None:
         """Make sure that there is a connection, and so a schema. Raise BrokerError."""

@@ -14,7 +14,7 @@ from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.postgresql.connection import UnavailableError
 from greenworker.broker.postgresql.notifications import Watch
 from greenworker.broker.postgresql.publishing import announce
-from greenworker.broker.postgresql.server import IDENTITY, Database
+from greenworker.broker.postgresql.server import IDENTITY, PostgresDatabase
 from greenworker.broker.postgresql.values import TextArray, number_array
 from greenworker.broker.sql.content import MAX_PRIORITY
 from greenworker.broker.sql.store import CLAIM_BYTES, ClaimedMessage
@@ -114,7 +114,7 @@ class PostgresSession:
     """Only its consumer's loop may use it, except for ``keep_alive``. Methods raise BrokerError."""
 
     def __init__(
-        self, database: Database, lease_timeout: float, redeclare: Redeclare, wake: Callable[[], None]
+        self, database: PostgresDatabase, lease_timeout: float, redeclare: Redeclare, wake: Callable[[], None]
     ) -> None:
         """Begin a session. ``wake`` is called, from any thread, when a watched queue may have a message."""
         self.id = secrets.randbits(62) + 1  # not a sequence's, which a failover could hand out again
@@ -255,7 +255,7 @@ class PostgresSession:
 class KombuSession:
     """Implements broker/sql/store.Session. If its lease has expired, kombu reconnects and gets a new one."""
 
-    def __init__(self, database: Database, lease_timeout: float, redeclare: Redeclare) -> None:
+    def __init__(self, database: PostgresDatabase, lease_timeout: float, redeclare: Redeclare) -> None:
         self._woken = threading.Event()
         self._session = PostgresSession(database, lease_timeout, redeclare, self._woken.set)
         self.id = self._session.id

@@ -22,7 +22,7 @@ from greenworker.broker.connection import ConnectionLostError
 from greenworker.broker.delivery import Delivery, Envelope, QueueSpec, Settlement
 from greenworker.broker.postgresql.connection import InvalidDataError
 from greenworker.broker.postgresql.publishing import announce, declaration_of
-from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.server import PostgresDatabase
 from greenworker.broker.postgresql.session import PostgresSession
 from greenworker.broker.search import Search, SearchResult
 from greenworker.broker.source import SourceOptions
@@ -50,7 +50,7 @@ class PostgresSource(SqlSource):
 
     def __init__(
         self,
-        database: Database,
+        database: PostgresDatabase,
         on_delivery: Callable[[Delivery], None],
         waiter: LoopWaiter,
         options: SourceOptions,

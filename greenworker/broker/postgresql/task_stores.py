@@ -8,7 +8,7 @@ from contextlib import closing
 
 from greenworker.broker.postgresql.connection import Row
 from greenworker.broker.postgresql.long_names import index_key
-from greenworker.broker.postgresql.server import Database
+from greenworker.broker.postgresql.server import PostgresDatabase
 from greenworker.broker.postgresql.values import TextArray
 from greenworker.broker.task_stores import MAX_REVOKES, START_RECORD_TTL, RevokedTasks, StartRecord
 from greenworker.errors import BrokerError
@@ -25,7 +25,7 @@ _WRITE_START = """
 class PostgresRevokes:
     """Implements RevokeStore."""
 
-    def __init__(self, open_database: Callable[[], Database], topic: str) -> None:
+    def __init__(self, open_database: Callable[[], PostgresDatabase], topic: str) -> None:
         self._open_database = open_database
         self._topic = topic
 
@@ -52,7 +52,7 @@ class PostgresStarts:
     would keep the event loop busy with their timers, and leave no connection for anything else.
     """
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: PostgresDatabase) -> None:
         self._database = database
         self._lock = threading.Lock()
 

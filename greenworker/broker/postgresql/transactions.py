@@ -22,7 +22,7 @@ from greenworker.broker.postgresql.address import Address
 from greenworker.broker.postgresql.connection import Row
 from greenworker.broker.postgresql.notifications import NOTIFY, Throttle
 from greenworker.broker.postgresql.publishing import PUBLISH, Batch, payload_of
-from greenworker.broker.postgresql.server import IDENTITY, Database
+from greenworker.broker.postgresql.server import IDENTITY, PostgresDatabase
 from greenworker.broker.postgresql.values import from_column, to_parameter
 from greenworker.broker.sql.store import Publication
 from greenworker.broker.transactions import CALLER, Caller
@@ -35,7 +35,7 @@ _ROUTE = "SELECT greenworker.route($1)"
 _checked: weakref.WeakKeyDictionary[Any, set[Address]] = weakref.WeakKeyDictionary()
 
 
-def joined(database: Database) -> Transaction | None:
+def joined(database: PostgresDatabase) -> Transaction | None:
     """Return the caller's transaction, if it has one and has opted in."""
     caller, alias = CALLER.get(), database.address.joined_alias
     if caller is None and alias is not None and "django.db" in sys.modules:
@@ -56,7 +56,7 @@ def _atomic_block(alias: str) -> Caller | None:
 class Transaction:
     """The caller's connection, of Django, psycopg or psycopg2. Its errors are not translated."""
 
-    def __init__(self, database: Database, caller: Caller) -> None:
+    def __init__(self, database: PostgresDatabase, caller: Caller) -> None:
         self._database = database
         self._caller = caller
         self._schema = database.address.schema
@@ -76,7 +76,7 @@ class Transaction:
         return reached
 
     def call(self, statement: str, *parameters: Any) -> list[Row]:
-        """Like ``Database.call``."""
+        """Like ``PostgresDatabase.call``."""
         checked = in_calling_thread(self._checked_addresses)
         address = self._database.address
         if address not in checked:

@@ -12,7 +12,7 @@ from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.postgresql.address import parse_address
 from greenworker.broker.postgresql.publishing import UnconfirmedError, publish
 from greenworker.broker.postgresql.queues import PostgresQueues
-from greenworker.broker.postgresql.server import CALL_TIMEOUT, Database
+from greenworker.broker.postgresql.server import CALL_TIMEOUT, PostgresDatabase
 from greenworker.broker.postgresql.transactions import joined
 from greenworker.broker.sql.store import Publication
 from greenworker.broker.sql.transport import SqlTransport
@@ -41,7 +41,7 @@ class PostgresTransport(SqlTransport):
 
     def open_store(self) -> PostgresQueues:
         timeout = self.client.connect_timeout or ConnectionOptions().connect_timeout
-        database = Database(parse_address(self.client.hostname), timeout)
+        database = PostgresDatabase(parse_address(self.client.hostname), timeout)
         try:
             database.connect()
         except BaseException:

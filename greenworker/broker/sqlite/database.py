@@ -71,7 +71,7 @@ class DatabaseOptions:
     lock_timeout: float = LOCK_TIMEOUT
 
 
-class Database:
+class SqliteDatabase:
     """A connection to the database. It is thread-safe: concurrent reads and transactions are serialized."""
 
     def __init__(self, path: Path, options: DatabaseOptions) -> None:
@@ -305,7 +305,7 @@ class TransactionBlock:
 
     __slots__ = ("_database", "_timeout")
 
-    def __init__(self, database: Database, timeout: float) -> None:
+    def __init__(self, database: SqliteDatabase, timeout: float) -> None:
         self._database = database
         self._timeout = timeout
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from greenworker.broker.results.groups import ENDED_LIFETIME, by_chord, chord_lifetime
 from greenworker.broker.results.record import Record
-from greenworker.broker.sqlite.database import CHUNK, Database
+from greenworker.broker.sqlite.database import CHUNK, SqliteDatabase
 
 DONE = ""  # the claim of a chord that has ended
 
@@ -51,11 +51,11 @@ _END = """UPDATE groups SET size = NULL, added = 0, counted = 0, claim = ?2, exp
 class SqliteGroups:
     """Implements GroupStore (broker/results/groups.py). ``opened`` returns the store's database."""
 
-    def __init__(self, opened: Callable[[], Database], expires: float | None) -> None:
+    def __init__(self, opened: Callable[[], SqliteDatabase], expires: float | None) -> None:
         self._opened = opened
         self._expires = expires or math.inf
         self._lifetime = chord_lifetime(expires) or math.inf
-        self._with_tables: Database | None = None
+        self._with_tables: SqliteDatabase | None = None
 
     def save_group(self, group_id: str, tree: Any) -> None:
         self._update(group_id, self._expires, "tree = ?", json.dumps(tree))
@@ -127,7 +127,7 @@ class SqliteGroups:
             tx.execute(_KEEP, (group_id, time.time() + lifetime))
             tx.execute(f"UPDATE groups SET {changes} WHERE group_id = ?", (*values, group_id))
 
-    def _database(self) -> Database:
+    def _database(self) -> SqliteDatabase:
         database = self._opened()
         if database is not self._with_tables:
             with database.transaction() as tx:

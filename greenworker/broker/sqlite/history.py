@@ -9,7 +9,7 @@ from pathlib import Path
 
 from greenworker.broker.history import Chunk
 from greenworker.broker.limits.store import LimitStoreOptions
-from greenworker.broker.sqlite.database import CHUNK, Database, DatabaseOptions, Schema
+from greenworker.broker.sqlite.database import CHUNK, DatabaseOptions, Schema, SqliteDatabase
 from greenworker.errors import BrokerError
 from greenworker.settings.state_files import Purpose
 
@@ -64,7 +64,7 @@ class SqliteHistory:
         self._options = DatabaseOptions(
             PURPOSE, SCHEMA, BrokerError, create=options.create, file_group=options.file_group
         )
-        self._database: Database | None = None
+        self._database: SqliteDatabase | None = None
 
     def add(self, series: str, chunk: Chunk, max_bytes: int, share: float) -> None:
         now = time.time()
@@ -108,9 +108,9 @@ class SqliteHistory:
         if database is not None:
             database.close()
 
-    def _opened(self) -> Database:
+    def _opened(self) -> SqliteDatabase:
         if self._database is not None and self._database.moved:  # an operator has deleted the history
             self.close()
         if self._database is None:
-            self._database = Database(self._path, self._options)
+            self._database = SqliteDatabase(self._path, self._options)
         return self._database

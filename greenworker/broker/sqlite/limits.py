@@ -32,7 +32,7 @@ from greenworker.broker.limits.store import (
     TaskLocation,
     next_starts,
 )
-from greenworker.broker.sqlite.database import Database, DatabaseOptions, Schema
+from greenworker.broker.sqlite.database import DatabaseOptions, Schema, SqliteDatabase
 from greenworker.errors import LimitStoreError
 from greenworker.settings.state_files import Purpose
 
@@ -90,7 +90,7 @@ class SqliteLimits:
         self._path = path
         self._options = options
         self._opening = threading.Lock()
-        self._database: Database | None = None
+        self._database: SqliteDatabase | None = None
 
     def start(self) -> None:
         self._opened()
@@ -220,10 +220,10 @@ class SqliteLimits:
         if database is not None:
             database.close()
 
-    def _opened(self) -> Database:
+    def _opened(self) -> SqliteDatabase:
         with self._opening:
             if self._database is None:
-                database = Database(
+                database = SqliteDatabase(
                     self._path,
                     DatabaseOptions(
                         purpose=PURPOSE,

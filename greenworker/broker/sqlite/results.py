@@ -13,7 +13,7 @@ from pathlib import Path
 from greenworker.broker.results.record import Record
 from greenworker.broker.results.store import Document, ResultsOptions
 from greenworker.broker.sql.results import EXPIRY_INTERVAL, PolledResults
-from greenworker.broker.sqlite.database import CHUNK, Database, DatabaseOptions, Schema
+from greenworker.broker.sqlite.database import CHUNK, DatabaseOptions, Schema, SqliteDatabase
 from greenworker.broker.sqlite.groups import SqliteGroups
 from greenworker.errors import ResultsError, StateFolderError
 from greenworker.protocol.results import SUCCESS, ResultMeta
@@ -57,13 +57,13 @@ class SqliteResults(PolledResults):
     def __init__(self, path: Path, options: ResultsOptions | None = None) -> None:
         super().__init__(str(path), options or ResultsOptions())
         self._path = path
-        self._database: Database | None = None
+        self._database: SqliteDatabase | None = None
         self.groups = SqliteGroups(self._opened, self.options.expires)
 
     def start(self) -> None:
         """Open the file, creating it if ``options.create``. Raise StateFolderError or ResultsError."""
         if self._database is None:
-            self._database = Database(self._path, self._database_options())
+            self._database = SqliteDatabase(self._path, self._database_options())
             self.writer.start()
 
     def stop(self) -> None:
@@ -97,14 +97,14 @@ class SqliteResults(PolledResults):
             RESULTS_FILE, SCHEMA, ResultsError, options.create, options.synchronous, options.file_group
         )
 
-    def _opened(self) -> Database:
+    def _opened(self) -> SqliteDatabase:
         database = self._database
         if database is None:
             raise ResultsError("results store: not started, or already stopped")
         if database.moved:
             logger.warning("%s was moved or deleted; reopening it", self._path)
             # The old one stays open for its readers.
-            self._database = database = Database(self._path, self._database_options())
+            self._database = database = SqliteDatabase(self._path, self._database_options())
         return database
 
     # --- called by the writer's thread --------------------------------------------------------------------------

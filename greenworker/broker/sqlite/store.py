@@ -34,7 +34,7 @@ from greenworker.broker.sql.store import (
     parse_tag,
     topic_matches,
 )
-from greenworker.broker.sqlite.database import CHUNK, LOCK_TIMEOUT, Database, DatabaseOptions, Schema
+from greenworker.broker.sqlite.database import CHUNK, LOCK_TIMEOUT, DatabaseOptions, Schema, SqliteDatabase
 from greenworker.errors import BrokerError
 from greenworker.settings.state_files import BROKER_FILE
 
@@ -123,7 +123,7 @@ def side_queue(queue: str, project: str) -> str:
     return f"{queue}{SIDE}{project}"
 
 
-class QueueStore(Database):
+class QueueStore(SqliteDatabase):
     """The queue file. Thread-safe."""
 
     def __init__(

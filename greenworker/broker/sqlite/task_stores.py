@@ -24,7 +24,7 @@ from greenworker.broker.task_stores import (
 from greenworker.errors import BrokerError
 
 if TYPE_CHECKING:
-    from greenworker.broker.sqlite.database import Database
+    from greenworker.broker.sqlite.database import SqliteDatabase
     from greenworker.broker.sqlite.store import QueueStore
 
 _TABLE = """CREATE TABLE IF NOT EXISTS revoked (
@@ -86,7 +86,7 @@ class SqliteStarts:
         self._path = path
         self._file_group = file_group
         self._lock = threading.Lock()
-        self._opened: Database | None = None
+        self._opened: SqliteDatabase | None = None
 
     def find(self, key: str) -> StartRecord | None:
         rows = self._database().read("SELECT deaths, alone, process FROM starts WHERE key = ?", (key,))
@@ -107,7 +107,7 @@ class SqliteStarts:
         if opened is not None:
             opened.close()
 
-    def _database(self) -> Database:
+    def _database(self) -> SqliteDatabase:
         with self._lock:
             if self._opened is None:
                 self._opened = self._open()
@@ -115,8 +115,8 @@ class SqliteStarts:
                     tx.execute("DELETE FROM starts WHERE at < ?", (time.time() - START_RECORD_TTL,))
             return self._opened
 
-    def _open(self) -> Database:
-        from greenworker.broker.sqlite.database import Database, DatabaseOptions, Schema
+    def _open(self) -> SqliteDatabase:
+        from greenworker.broker.sqlite.database import DatabaseOptions, Schema, SqliteDatabase
         from greenworker.settings.state_files import Purpose
 
         options = DatabaseOptions(
@@ -127,4 +127,4 @@ class SqliteStarts:
             file_group=self._file_group,
             lock_timeout=LOCK_TIMEOUT,
         )
-        return Database(self._path, options)
+        return SqliteDatabase(self._path, options)

@@ -17,7 +17,7 @@ from uuid import uuid4
 
 from greenworker.base.platforms import IS_LINUX
 from greenworker.broker.heartbeat_writer import socket_identity
-from greenworker.broker.sqlite.database import Database
+from greenworker.broker.sqlite.database import SqliteDatabase
 from greenworker.errors import StateFolderError
 from greenworker.settings.state_files import BROKER_FILE, cannot_open, wakeup_directory
 
@@ -174,7 +174,7 @@ class NoConsumers(WakeupNotifier):
         pass
 
 
-def open_notifier(store: Database) -> WakeupNotifier:
+def open_notifier(store: SqliteDatabase) -> WakeupNotifier:
     """Return a notifier for the consumers of ``store``. On failure, close ``store`` and raise StateFolderError."""
     if not IS_LINUX:
         return NoConsumers()

@@ -97,7 +97,7 @@ class LoweredLimit(NamedTuple):
 
 
 @dataclass(eq=False, slots=True)
-class Database:
+class SessionLimits:
     """What limits the sessions of one entry of DATABASES. Times are monotonic."""
 
     alias: str
@@ -166,7 +166,7 @@ class DatabasePool:
         self._stalled_at = -math.inf  # when the pool was last found full, with no permit changing hands
         self._shortage_began_at = -math.inf  # Since then, some task or other has been waiting.
         self._shortage_seen_at = -math.inf
-        self._largest_database = Database("default")  # the database whose server allows the most connections
+        self._largest_database = SessionLimits("default")  # the database whose server allows the most connections
         self._databases = {"default": self._largest_database}  # by alias; the others are added on first use
         self._reset()
         os.register_at_fork(after_in_child=self._forget_parent)
@@ -261,14 +261,14 @@ class DatabasePool:
 
     # --- databases with a lower limit than the pool's
 
-    def database(self, alias: str) -> Database:
+    def database(self, alias: str) -> SessionLimits:
         """Return the record for an alias. A new one counts as unlimited until its server has been asked."""
         if alias not in self._databases:
-            database = self._databases.setdefault(alias, Database(alias))  # Another thread may have been faster.
+            database = self._databases.setdefault(alias, SessionLimits(alias))  # Another thread may have been faster.
             self.set_usable_connections(database, sys.maxsize)  # It may now be the largest database.
         return self._databases[alias]
 
-    def set_usable_connections(self, database: Database, usable: int) -> None:
+    def set_usable_connections(self, database: SessionLimits, usable: int) -> None:
         """Record how many connections we may use on a database's server. That may change the pool's limit."""
         with self._lock:
             database.usable_connections = usable
@@ -276,14 +276,14 @@ class DatabasePool:
             self._largest_database = max(databases, key=lambda candidate: candidate.usable_connections)
             self._grant_to_waiters()
 
-    def is_capped_by_server(self, database: Database) -> bool:
+    def is_capped_by_server(self, database: SessionLimits) -> bool:
         """Return whether a higher limit for the pool would open no more connections to ``database``.
 
         That is so for a smaller database whose server allows us 15, say, while the pool already admits 20 tasks.
         """
         return database is not self._largest_database and database.usable_connections <= self.limit
 
-    def must_wait_for_database(self, permit: Permit, database: Database, since: float) -> bool:
+    def must_wait_for_database(self, permit: Permit, database: SessionLimits, since: float) -> bool:
         """Return whether a task that has got its permit must still wait, because ``database`` has a lower limit.
 
         ``since`` is when the task began to connect.
@@ -304,19 +304,19 @@ class DatabasePool:
             return False
         return len(users) >= limit
 
-    def wait_for_database(self, permit: Permit, database: Database) -> None:
+    def wait_for_database(self, permit: Permit, database: SessionLimits) -> None:
         """Wait until a session of ``database`` may be free. Release the permit, so tasks of other databases go on."""
         self.release(permit)
         with time_limits_paused(run=permit.borrower.key):
             database.queue.wait(CHECK_INTERVAL)
 
-    def note_served(self, database: Database) -> None:
+    def note_served(self, database: SessionLimits) -> None:
         """Note that a task has got a session, which ends a series of refusals."""
         database.served_at = time.monotonic()
         database.refused_since = math.inf
         self._has_sessions.set()  # A child process that the server refuses now waits for us to close one.
 
-    def _users_of(self, database: Database) -> set[Borrower]:
+    def _users_of(self, database: SessionLimits) -> set[Borrower]:
         """Return the borrowers that hold a session of ``database``."""
         users = set()
         with self._lock:
@@ -327,7 +327,7 @@ class DatabasePool:
                         users.add(permit.borrower)
         return users
 
-    def _limit_of(self, database: Database) -> int:
+    def _limit_of(self, database: SessionLimits) -> int:
         """Return the number of tasks that may use ``database`` now."""
         usual = self._usual_limit(database.usable_connections)
         raised = min(self.raised_limit, database.usable_connections)
@@ -625,7 +625,7 @@ class DatabasePool:
 
     # --- a full server
 
-    def back_off(self, permit: Permit, server: Hashable, database: Database, since: float) -> bool:
+    def back_off(self, permit: Permit, server: Hashable, database: SessionLimits, since: float) -> bool:
         """Make room after ``server`` has refused a connection, wait a moment, and return whether to try again.
 
         ``since`` is when the task began to connect. Raise Django's OperationalError to end a deadlock.
@@ -665,7 +665,7 @@ class DatabasePool:
         backoffs = () if database is None else tuple(database.backoffs.values())
         return any(time.monotonic() < backoff.until for backoff in backoffs)
 
-    def _may_free_a_connection(self, server: Hashable, database: Database, now: float, has_children: bool) -> bool:
+    def _may_free_a_connection(self, server: Hashable, database: SessionLimits, now: float, has_children: bool) -> bool:
         """Return whether this worker takes up room on a full server, so that waiting can help. Call with the lock."""
         if self._lent_sessions(server):
             return True
@@ -676,7 +676,7 @@ class DatabasePool:
         # We cannot see whether the child processes hold connections, so they get only a short time to close any.
         return has_children and now - database.refused_since < STALL_TIMEOUT
 
-    def _lower_limit(self, database: Database, refused: Borrower, now: float) -> None:
+    def _lower_limit(self, database: SessionLimits, refused: Borrower, now: float) -> None:
         """For a while, admit only three quarters of the tasks that the full server now has. Call with the lock."""
         if database is self._largest_database:  # Its limit is the pool's, which counts all admitted tasks.
             users = self._admitted
@@ -687,7 +687,7 @@ class DatabasePool:
         lowered = min(other_users * 3 // 4, self._limit_of(database))
         database.backoffs["refusal"] = LoweredLimit(limit=max(1, lowered), until=now + REFUSAL_BACKOFF)
 
-    def _raise_to_end_deadlock(self, database: Database, server: Hashable) -> None:
+    def _raise_to_end_deadlock(self, database: SessionLimits, server: Hashable) -> None:
         """Fail the calling waiter, whose task then frees a connection for the others. Call with the lock."""
         now = time.monotonic()
         held = self._lent_sessions(server)

@@ -21,8 +21,8 @@ from greenworker.base.stopwatch import TimedConnectionWait
 from greenworker.integrations.django.database_limits import grow_own_pool, has_gevent_pool, own_pool_size
 from greenworker.integrations.django.database_pool import (
     WAIT_TIMEOUT,
-    Database,
     DatabasePool,
+    SessionLimits,
     in_logging_handler,
     warn_from_thread,
 )
@@ -97,7 +97,7 @@ class LimitedConnection(DatabaseWrapper):  # type: ignore[misc]
     headroom: DjangoHeadroom
     own_pools: int  # how many of the project's own pools there would be in Celery, which has one in each process
 
-    _database: Database | None = None  # set by ``connect``
+    _database: SessionLimits | None = None  # set by ``connect``
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._permit: Permit = self.shared_pool.current_thread_permit  # A connection belongs to one thread.

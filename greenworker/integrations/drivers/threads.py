@@ -126,7 +126,7 @@ class DriverThreads:
                 caller.call(wake)
 
 
-class Call(Protocol):
+class DriverCall(Protocol):
     """A call of the driver that is in progress."""
 
     def is_running(self) -> bool: ...
@@ -215,7 +215,7 @@ class Session:
     def _call_blocking(self, connection: Any, function: Callable[[], Any]) -> Any:
         return self._finish(connection, self.threads.start(function))
 
-    def _finish(self, connection: Any, call: Call) -> Any:
+    def _finish(self, connection: Any, call: DriverCall) -> Any:
         try:
             try:
                 call.wait()
@@ -229,7 +229,7 @@ class Session:
             raise
         return call.result()
 
-    def _stop(self, connection: Any, call: Call) -> None:
+    def _stop(self, connection: Any, call: DriverCall) -> None:
         """Cancel the query. If that fails, break the connection, which makes the driver return."""
         stopped = False
         try:

@@ -44,7 +44,10 @@ class Access:
         if is_read and request.path in PUBLIC_PATHS:
             return False
         token = self._find_token()
-        trusted = _has_token(request, token)
+        given = _token_of(request)
+        if given is not None:
+            _check_token(given, token)  # a wrong one is refused even where none is needed, so that its sender notices
+        trusted = given is not None
         if not is_read:
             _check_write(request, token, trusted)
         elif not trusted:
@@ -64,19 +67,23 @@ class Access:
             )
 
 
-def _has_token(request: HttpRequest, expected: str | None) -> bool:
-    given = request.headers.get("authorization", "")
-    bearer = given[len(BEARER) :].strip() if given[: len(BEARER)].lower() == BEARER else None
-    token = request.headers.get(TOKEN_HEADER, bearer)
-    if token is None:
-        return False
+def _token_of(request: HttpRequest) -> str | None:
+    if TOKEN_HEADER in request.headers:
+        return request.headers[TOKEN_HEADER]
+    authorization = request.headers.get("authorization", "")
+    if authorization.lower().startswith(BEARER):
+        return authorization[len(BEARER) :].strip()
+    return None
+
+
+def _check_token(token: str, expected: str | None) -> None:
+    """Raise BadRequestError unless ``token`` is the expected one."""
+    if not expected:
+        raise BadRequestError(HTTPStatus.UNAUTHORIZED, "[http] token is not set: send no token")
     # The server has decoded the header as Latin-1. Its bytes are that, or UTF-8 as from the dashboard and curl.
     readings = token.encode(), token.encode("latin-1", "backslashreplace")
-    if expected is not None and any(hmac.compare_digest(each, expected.encode()) for each in readings):
-        return True
-    raise BadRequestError(
-        HTTPStatus.UNAUTHORIZED, NEEDS_TOKEN if expected else "[http] token is not set: send no token"
-    )
+    if not any(hmac.compare_digest(each, expected.encode()) for each in readings):
+        raise BadRequestError(HTTPStatus.UNAUTHORIZED, NEEDS_TOKEN)
 
 
 def _check_write(request: HttpRequest, token: str | None, trusted: bool) -> None:

@@ -93,7 +93,8 @@ class History:
             return
         self._due_at = time.monotonic() + self.interval
         now = sum_metrics(totals.tasks.values())
-        new, self._at_last_point = TaskNumbers(list(map(sub, now, self._at_last_point))), now
+        new = TaskNumbers([total - earlier for total, earlier in zip(now, self._at_last_point, strict=True)])
+        self._at_last_point = now
         costs = sum_costs(costs_since(totals.costs, self._costs_at_last_point).values())
         self._costs_at_last_point = dict(totals.costs)
         fullest = heapq.nlargest(MAX_RECORDED_QUEUES, (depths or {}).items(), key=itemgetter(1))

@@ -19,7 +19,7 @@ from greenworker.app.send.publishers import signal_after, signal_before
 from greenworker.app.send.unique import claim_in, publish_locked, release_lock
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.base.clock import Clock
-from greenworker.base.threads import LoopThread, Pacer
+from greenworker.base.threads import LoopThread, Yielder
 from greenworker.broker.beat import BeatOptions, BeatStore, Progress, Tick
 from greenworker.broker.publisher import Outgoing
 from greenworker.errors import AppError, BrokerError, GreenworkerError, PublishError, StateFolderError
@@ -153,12 +153,12 @@ class Scheduler:
 
     def _run_once(self) -> float:
         """Send everything that is due and return the seconds until the next iteration."""
-        pacer = Pacer()  # this may be a green thread with thousands of periodic tasks
+        yielder = Yielder()  # this may be a green thread with thousands of periodic tasks
         expires = time.monotonic() + self._app.settings.beat.lease_timeout
         if not self._lead():
             self._delegate((), 0.0)
             return self._interval
-        pacer.step()
+        yielder.step()
         now = self._clock.utcnow()
         progress = self._timetable.begin(self._progress, now)
         if progress != self._progress or self._list_pending:
@@ -171,7 +171,7 @@ class Scheduler:
         due: list[Tick] = []
         for each in self._timetable.due(self._progress, now):
             due.append(self._tick(each))
-            pacer.step()
+            yielder.step()
         for ticks in self._batches(due):
             if self._thread.stopping or not self._send(self._without_duplicates(ticks)):
                 return 0.0

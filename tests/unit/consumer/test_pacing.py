@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from greenworker.consumer.pacing import MIN_AHEAD, MIN_PULLED, Load, OrderedPacer, Pacer
+from greenworker.consumer.pacing import MIN_AHEAD, MIN_PULLED, Load, OrderedPacer, PrefetchPacer
 
 ROUND_TRIP = 0.01  # seconds; one step of the simulation
 
@@ -21,7 +21,7 @@ class Simulation:
 
     def __init__(self, late: bool, seconds: Callable[[], float], slots: int = 1_000) -> None:
         self.late, self.seconds, self.slots = late, seconds, slots
-        self.pacer = Pacer(slots)
+        self.pacer = PrefetchPacer(slots)
         self.queued = 10**9
         self.starts_per_step = slots
         self.now = self.wake_at = self.due_at = 0.0
@@ -116,7 +116,7 @@ def test_pool_fills_when_task_starts_do_not_wake_the_loop() -> None:
 @each_ack
 def test_a_pacer_that_pulls_takes_few_tasks_that_cannot_start(late: bool) -> None:
     worker = Simulation(late, lambda: math.inf)
-    worker.pacer = Pacer(1_000, pulls=True)
+    worker.pacer = PrefetchPacer(1_000, pulls=True)
     worker.starts_per_step = 2
     worker.step()
     worker.starts_per_step = 0
@@ -127,13 +127,13 @@ def test_a_pacer_that_pulls_takes_few_tasks_that_cannot_start(late: bool) -> Non
 @each_ack
 def test_a_pacer_that_pulls_fills_a_large_pool_quickly(late: bool) -> None:
     worker = Simulation(late, lambda: math.inf, 10_000)
-    worker.pacer = Pacer(10_000, pulls=True)
+    worker.pacer = PrefetchPacer(10_000, pulls=True)
     worker.run(0.35)
     assert worker.running == 10_000
 
 
 def test_without_look_ahead_prefetch_covers_only_the_slots() -> None:
-    pacer = Pacer(4, looks_ahead=False)
+    pacer = PrefetchPacer(4, looks_ahead=False)
     for second in range(20):
         pacer.update(second, Load(4, running=4, waiting=1, finished=1_000 * second), 4)
         assert pacer.count == 1

@@ -24,7 +24,7 @@ from greenworker.base.units import format_duration
 from greenworker.broker.limits.calls.backlog import CallBacklog
 from greenworker.broker.limits.calls.gate import ASK, RETRY_AFTER, UNLIMITED, UNREAD, CallGate, warn_from_thread
 from greenworker.broker.limits.calls.holds import Hold
-from greenworker.broker.limits.calls.line import Call, Line
+from greenworker.broker.limits.calls.line import HostCall, Line
 from greenworker.broker.limits.calls.link import ChildLink
 from greenworker.broker.limits.calls.rules import HostLimit, HostRules
 from greenworker.broker.limits.calls.status import HostStatus
@@ -70,8 +70,8 @@ class Arbiter:
         self.status = HostStatus(rules, self._lines, self.backlog)
         self._changed: set[Line] = set()
         self._timers = LineTimers()
-        self._calls: dict[ChildLink | None, dict[int, Call]] = {None: {}}  # by caller; None is this process
-        self._unread: set[Call] = set()
+        self._calls: dict[ChildLink | None, dict[int, HostCall]] = {None: {}}  # by caller; None is this process
+        self._unread: set[HostCall] = set()
         self._has_new_unread = False
         self._sweep_at = 0.0
         self._poll_at = 0.0
@@ -158,7 +158,7 @@ class Arbiter:
             limit = self._rules.find(host)
             assert limit is not None
             line = self._line(limit._replace(rate=None, hold_scope="") if limit.rate_key else limit)
-            call = Call(caller, number, host, task_name, line, run, time.monotonic(), *flags)
+            call = HostCall(caller, number, host, task_name, line, run, time.monotonic(), *flags)
             calls[number] = call
             self.waits.on_arrival(host, limit)
             self.backlog.change(task_name, limit, +1)
@@ -187,7 +187,7 @@ class Arbiter:
             line.hold = self._make_hold(limit, partial(self._post_for_line, key))
         return line
 
-    def _hold_host(self, call: Call, seconds: float) -> None:
+    def _hold_host(self, call: HostCall, seconds: float) -> None:
         """Hold the last line that the host's calls pass, or those that are already in it would go ahead."""
         limit = self._rules.find(call.host)
         assert limit is not None
@@ -201,7 +201,7 @@ class Arbiter:
         self._note_closed(call, hold.until)
         self._warn_of_long_wait(call.host, self._line(limit), time.monotonic())
 
-    def _note_closed(self, call: Call, until: float) -> None:
+    def _note_closed(self, call: HostCall, until: float) -> None:
         limit = self._rules.find(call.host)
         assert limit is not None
         self.backlog.note_closed(call.task_name, limit, until)
@@ -225,7 +225,7 @@ class Arbiter:
         if key in self._lines:  # a rate's reply may come after the last call has given up
             self._changed.add(self._lines[key])
 
-    def _enqueue(self, call: Call, enclosing: Sequence[Call]) -> None:
+    def _enqueue(self, call: HostCall, enclosing: Sequence[HostCall]) -> None:
         for other in enclosing:
             if call.counts_as_running and other not in call.enclosing:
                 call.enclosing.add(other)
@@ -234,7 +234,7 @@ class Arbiter:
         call.line.add(call)
         self._changed.add(call.line)
 
-    def _end(self, call: Call) -> None:
+    def _end(self, call: HostCall) -> None:
         self._unread.discard(call)
         for entry in filter(None, (call, call.for_rate)):
             if entry.line.remove(entry):
@@ -242,7 +242,7 @@ class Arbiter:
                 self._end_wait(entry, time.monotonic())
             self._changed.add(entry.line)
 
-    def _on_turn(self, call: Call, now: float) -> None:
+    def _on_turn(self, call: HostCall, now: float) -> None:
         """Let a call start, unless it has yet to wait for a rate that has a line of its own."""
         limit = self._rules.find(call.host)
         assert limit is not None
@@ -258,7 +258,7 @@ class Arbiter:
         else:
             self.gate.on_granted(call.number)
 
-    def _end_wait(self, call: Call, now: float) -> None:
+    def _end_wait(self, call: HostCall, now: float) -> None:
         self.waits.on_departure(call.host, now - call.asked_at)
         limit = self._rules.find(call.host)
         assert limit is not None
@@ -267,7 +267,7 @@ class Arbiter:
         self.backlog.change(call.task_name, limit, -1)
         self._leave_enclosing(call)
 
-    def _leave_enclosing(self, call: Call) -> None:
+    def _leave_enclosing(self, call: HostCall) -> None:
         while call.enclosing:
             other = call.enclosing.pop()
             other.nested_waits -= 1
@@ -318,7 +318,7 @@ class Arbiter:
 
     def _nest_in_unread(self) -> None:
         """See ``line`` for the rule."""
-        unread: dict[Hashable, list[Call]] = defaultdict(list)  # by run, and by caller
+        unread: dict[Hashable, list[HostCall]] = defaultdict(list)  # by run, and by caller
         for call in self._unread:
             if call.run is not None:
                 unread[call.run].append(call)

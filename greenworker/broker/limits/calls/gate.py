@@ -38,7 +38,7 @@ from greenworker.broker.limits.calls.unread import (
 logger = logging.getLogger(__name__)
 
 # The messages to the arbiter. Each is a tuple of its kind, the number of the call, and what the comment lists.
-ASK = 0  # the host, the task's name, the run's id, the numbers of the enclosing calls, and the two flags of a Call
+ASK = 0  # the host, the task's name, the run's id, the numbers of the enclosing calls, and a HostCall's two flags
 UNREAD = 1  # its response is open, and the task is not reading it
 END = 2  # it has ended, or has given up waiting
 UNLIMITED = 3  # it has 0 for the number, and the name of a client whose calls cannot be limited

@@ -27,7 +27,7 @@ from greenworker.broker.limits.rate_limits import Rate
 
 
 @dataclass(eq=False, slots=True)
-class Call:
+class HostCall:
     """A call that waits or runs. ``run`` is None if that has ended. Times are monotonic."""
 
     caller: Hashable
@@ -39,9 +39,9 @@ class Call:
     asked_at: float
     counts_as_running: bool = True
     may_serve_any_run: bool = False  # its thread may be in a global pool, whichever run has started it
-    enclosing: set[Call] = field(default_factory=set)  # while it waits
+    enclosing: set[HostCall] = field(default_factory=set)  # while it waits
     nested_waits: int = 0  # the waiting calls that it encloses
-    for_rate: Call | None = None  # its entry in the line of a rate with a key of its own, once it has a place
+    for_rate: HostCall | None = None  # its entry in the line of a rate with a key of its own, once it has a place
 
 
 class Line:
@@ -56,17 +56,17 @@ class Line:
         self.due_at = math.inf  # when ``advance`` has to be called again, unless something happens before
         self.closed_until = -math.inf  # no call starts before this, because of the hold or the rate
         self.warned_until = -math.inf  # for the arbiter
-        self.running: dict[Call, bool] = {}  # with whether it has one of the ``count`` places
+        self.running: dict[HostCall, bool] = {}  # with whether it has one of the ``count`` places
         self._held_up = held_up
         self._count = count or math.inf
         self._places_taken = 0
         self._started_at = -math.inf
-        self._only_for_rate: OrderedDict[Call, None] = OrderedDict()
-        self._waiting: OrderedDict[Call, None] = OrderedDict()  # for a place
-        self._nested: OrderedDict[Call, None] = OrderedDict()  # of those
-        self._nested_here: OrderedDict[Call, None] = OrderedDict()  # of those, in a call of this line
+        self._only_for_rate: OrderedDict[HostCall, None] = OrderedDict()
+        self._waiting: OrderedDict[HostCall, None] = OrderedDict()  # for a place
+        self._nested: OrderedDict[HostCall, None] = OrderedDict()  # of those
+        self._nested_here: OrderedDict[HostCall, None] = OrderedDict()  # of those, in a call of this line
 
-    def add(self, call: Call) -> None:
+    def add(self, call: HostCall) -> None:
         """Put a call in line. Call this again when it turns out to be nested."""
         if not call.counts_as_running:
             self._only_for_rate[call] = None
@@ -77,7 +77,7 @@ class Line:
         if any(other.line is self for other in call.enclosing):
             self._nested_here[call] = None
 
-    def remove(self, call: Call) -> bool:
+    def remove(self, call: HostCall) -> bool:
         """Remove a call, and return whether it was waiting."""
         self._places_taken -= self.running.pop(call, False)
         was_waiting = call in self._waiting or call in self._only_for_rate
@@ -85,7 +85,7 @@ class Line:
             calls.pop(call, None)
         return was_waiting
 
-    def advance(self, now: float) -> Iterator[Call]:
+    def advance(self, now: float) -> Iterator[HostCall]:
         """Yield the calls that may start now, and set ``due_at``."""
         self.due_at = math.inf
         if self.permits is not None:
@@ -117,11 +117,11 @@ class Line:
             due_at = self._held_up.adjust(here, now, wants_to_know=self._is_stuck_here())
             self.due_at = min(self.due_at, due_at)
 
-    def first_waiting(self) -> Call | None:
+    def first_waiting(self) -> HostCall | None:
         """Return the call that has waited longest."""
         return next(iter(self._only_for_rate or self._waiting), None)
 
-    def waiting(self) -> list[Call]:
+    def waiting(self) -> list[HostCall]:
         """Return the calls that wait. Any thread may ask."""
         return [*self._only_for_rate, *self._waiting]
 
@@ -131,7 +131,7 @@ class Line:
     def _could_start(self) -> int:
         return max(1, len(self._only_for_rate) + int(min(self._free_places(), len(self._waiting))))
 
-    def _next(self) -> Call | None:
+    def _next(self) -> HostCall | None:
         if self._only_for_rate:
             return next(iter(self._only_for_rate))
         if self._free_places() > 0:

@@ -55,7 +55,7 @@ class Job(NamedTuple):
         return cls(number, Envelope(*envelope), *rest)
 
 
-class Call(NamedTuple):
+class FunctionCall(NamedTuple):
     """A function that a project's strategy has given to the pool. A child takes it in place of a flattened Job."""
 
     number: int
@@ -69,7 +69,7 @@ class ReportKind(enum.IntEnum):
     BODY_STARTED = 1  # only for a job with time limits
     BODY_ENDED = 2  # likewise, and for a body that was told to stop or has links; with Request.has_succeeded
     EVENT = 3  # with the event's type and fields
-    DONE = 4  # with a flattened JobResult, or for a Call with its result and whether the child must be replaced
+    DONE = 4  # with a flattened JobResult, or for a FunctionCall with its result and whether the child must be replaced
     STACK = 5  # with the job's number and the locations of its body and of its threads, every few seconds
     OBSERVED = 6  # with the job's number and an Observation
     PAUSED = 7  # the time limits stop while the run waits for a full database server

@@ -30,7 +30,7 @@ from greenworker.base.records import record
 from greenworker.errors import StopTask, TerminateTask, WorkerLostError
 from greenworker.execution.isolation.children.channel import (
     INTERRUPT_SIGNAL,
-    Call,
+    FunctionCall,
     Job,
     JobResult,
     Receiver,
@@ -192,7 +192,7 @@ class ChildProcess:
 
     def call(self, function: Callable[[], Any], on_sent: Callable[[int], object]) -> Any:
         """Return the result of ``function``, which must be picklable. Raise WorkerLostError if the child dies."""
-        job = frame(pickle.dumps(Call(self._number, function)))
+        job = frame(pickle.dumps(FunctionCall(self._number, function)))
         try:
             self._jobs.sendall(job)
             on_sent(self.pid)

@@ -1,11 +1,11 @@
 """The order in which the calls to one host start."""
 
-from greenworker.broker.limits.calls.line import Call, Line
+from greenworker.broker.limits.calls.line import HostCall, Line
 from greenworker.broker.limits.rate_limits import TokenBucket
 
 
-def arrive(line: Line, number: int, *enclosing: Call) -> Call:
-    call = Call(None, number, "shop.test:443", "shop.sync", line, None, 0.0, enclosing=set(enclosing))
+def arrive(line: Line, number: int, *enclosing: HostCall) -> HostCall:
+    call = HostCall(None, number, "shop.test:443", "shop.sync", line, None, 0.0, enclosing=set(enclosing))
     for each in enclosing:
         each.nested_waits += 1
     line.add(call)

@@ -187,10 +187,10 @@ def test_result_is_written_after_file_lock_is_released(
 def short_lock(results: SqliteResults, path: Path) -> Any:
     import dataclasses
 
-    from greenworker.broker.sqlite.database import Database
+    from greenworker.broker.sqlite.database import SqliteDatabase
 
     results._opened().close()
-    return Database(path, dataclasses.replace(results._database_options(), lock_timeout=0.05))
+    return SqliteDatabase(path, dataclasses.replace(results._database_options(), lock_timeout=0.05))
 
 
 def test_callback_exception_does_not_stop_writer(results: SqliteResults, caplog: pytest.LogCaptureFixture) -> None:

@@ -45,7 +45,7 @@ def with_backlog(world: World, *reasons: str, seconds: float = 5.0, **options):
 
 
 def slots_for(world: World) -> int:
-    """RabbitMQ takes nothing back, and a worker takes a sixteenth of its slots ahead there: see ``Pacer``."""
+    """RabbitMQ takes nothing back, and a worker takes a sixteenth of its slots ahead there: see ``pacing``."""
     return 1_000 if world.can_release else FILL_ROUNDS * look_ahead.MIN_KEPT
 
 
