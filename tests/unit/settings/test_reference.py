@@ -45,11 +45,23 @@ def test_every_key_can_be_uncommented_and_is_its_default(tmp_path: Path) -> None
 
 def test_reference_page_lists_every_setting_and_short_flag() -> None:
     page = page_text()
-    for section in (*table.SECTIONS, *table.NAMED_SECTIONS):
-        text = page.partition(f"## {section.title}\n")[2].partition("\n## ")[0]
-        for row in section.rows:
-            assert f" `{row.key}`" in text
-            assert all(f" `{flag}`" in page for flag in row.short_flags)
+    for row in table.ROWS:
+        assert f" `{row.name}`" in page
+        assert all(f" `{flag}`" in page for flag in row.short_flags)
+    for section in table.NAMED_SECTIONS:
+        text = page.partition(f"## {section.title}\n")[2].partition("\n##")[0]
+        assert all(f" `{row.key}`" in text for row in section.rows)
+
+
+def test_reference_page_begins_with_ten_settings() -> None:
+    first_part = page_text().split("\n## ")[1]
+    assert first_part.count("\n| `[") == 10
+
+
+def test_a_setting_without_a_place_on_the_page_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(table, "ROWS", (*table.ROWS, replace(table.ROWS[0], section="worker", key="novelty")))
+    with pytest.raises(ValueError, match=r"missing, repeated or unknown: \[worker\] novelty$"):
+        page_text()
 
 
 def shown(row: table.SettingRow, settings: Settings) -> str:
@@ -73,11 +85,12 @@ def test_celery_defaults_are_those_that_an_empty_project_gets() -> None:
 
 def test_page_ini_and_help_give_both_defaults() -> None:
     page = page_text()
-    assert "| `[worker] max_depth` | `900` |" in page
-    assert "| `max_depth` | `200`<br>**Celery project:** `900` |" in page
-    assert "| `acks_late` | `yes`<br>**Celery project:** `no` |" in page
-    assert "| `max_retries` | `3`<br>**Celery project:** no effect |" in page
-    assert "no effect" not in page.partition("## [task PATTERN]")[2]  # it applies to Celery's tasks too
+    assert "| `[worker] max_depth` | `200`<br>**Celery project:** `900` |" in page
+    assert "| `[task] acks_late` | `yes`<br>**Celery project:** `no` |" in page
+    assert "| `[task] max_retries` | `3`<br>**Celery project:** no effect |" in page
+    task_pattern = page.partition("## [task PATTERN]")[2].partition("\n##")[0]
+    assert "`max_retries`" in task_pattern
+    assert "no effect" not in task_pattern  # it applies to Celery's tasks too
     assert "# For a Celery project: no.\n# Celery setting: task_acks_late.\n#acks_late = yes\n" in ini_text()
     parser = argparse.ArgumentParser()
     add_arguments(parser)
