@@ -37,6 +37,8 @@ REDIRECTS = {
     "index": root_doc,
     "docs/how-to/one-customer": "docs/how-to/fairness",
     "docs/how-to/shared-clients": "docs/how-to/http-clients",
+    "docs/how-to/slow-calls": "docs/explanation/concurrency",
+    "docs/reference/extension-points": "docs/how-to/extending",
     "docs/reference/thresholds": "docs/explanation/concurrency",
 }
 
