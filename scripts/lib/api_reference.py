@@ -29,8 +29,7 @@ All other modules are internal, and may change in any release.
 SECTIONS: Mapping[str, Mapping[str, str]] = {
     "Apps": {
         "greenworker.App": """task register_task autodiscover_tasks send_task bulk signature AsyncResult schedule
-            add_periodic_task add_middleware history control events control_command inspect_command settings set_current
-            close""",
+            add_periodic_task history control events settings set_current close""",
         "greenworker.shared_task": "",
         "greenworker.crontab": "",
         "greenworker.in_transaction": "",
@@ -41,8 +40,8 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
         "greenworker.django.get_progress": "",
     },
     "Tasks": {
-        "greenworker.Task": """delay apply_async delay_on_commit apply_async_on_commit apply bulk s si signature map
-            starmap chunks request retry replace update_state send_event AsyncResult checkpoint""",
+        "greenworker.Task": """delay apply_async delay_on_commit apply bulk s si signature map starmap chunks request
+            retry replace update_state send_event checkpoint""",
         "greenworker.app.current_context": "",
     },
     "Results": {
@@ -50,7 +49,7 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
             aupdates""",
         "greenworker.app.result.StateUpdate": "",
         "greenworker.app.history.Attempt": "",
-        "greenworker.GroupResult": "waiting failed completed_count save restore delete",
+        "greenworker.GroupResult": "completed_count save restore delete",
     },
     "Workflows": {
         "greenworker.Signature": "clone set freeze link link_error on_error",
@@ -60,7 +59,7 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
         "greenworker.chunks": "",
     },
     "Remote control": {
-        "greenworker.app.remote.control.Control": "inspect ping revoke purge broadcast connected",
+        "greenworker.app.remote.control.Control": "inspect revoke purge broadcast connected",
     },
     "Extension points": {
         "greenworker.TaskMiddleware": "before_task after_task on_skipped",
@@ -80,11 +79,15 @@ SECTIONS: Mapping[str, Mapping[str, str]] = {
 OTHER_MODULES = {f"greenworker.{name}" for name in ("control.node", "errors", "schedules", "signals", "testing")}
 # Members that need no entry, because they work like others or a guide describes them.
 MENTIONS: Mapping[str, str] = {
+    "App": """[The guide to extensions](../how-to/extending.md) describes `add_middleware`, `control_command` and
+        `inspect_command`.""",
     "Task": """[The guide to hooks](../how-to/callbacks.md#hooks) describes `before_start`, `on_success`, `on_failure`,
-        `on_retry` and `after_return`. Async code awaits `adelay` and `aapply_async`.""",
+        `on_retry` and `after_return`. Async code awaits `adelay` and `aapply_async`. `apply_async_on_commit` is the
+        long form of `delay_on_commit`, and `AsyncResult` works like the App's.""",
     "AsyncResult": """`ready()`, `successful()` and `failed()` test the state. `info` is another name for `result`.
         Async code awaits `aget` and `arevoke`.""",
-    "GroupResult": "`get`, `aget`, `ready`, `successful`, `revoke`, `arevoke` and `forget` apply to all members.",
+    "GroupResult": """`get`, `aget`, `ready`, `successful`, `revoke`, `arevoke` and `forget` apply to all members.
+        `waiting()` and `failed()` test whether any member is unfinished or has failed.""",
     "Signature": "Like a task, it has `delay`, `apply_async`, `adelay`, `aapply_async` and `apply`.",
     "sign_before_publish": "[The guide](../how-to/deployment.md#security) has an example.",
     "Control": "The other [remote-control commands](commands.md#remote-control) are methods too.",
@@ -107,6 +110,8 @@ IN_FULL = {
     "ConsumerStep.get_consumers",
     "BulkError",
 }
+# Exceptions that end a command or turn a message into a dead letter. The page only names them.
+OF_THE_WORKER = ("UsageError", "AppImportError", "PatchError", "VersionError", "MalformedMessage", "UnsignedMessage")
 # The constructors of other classes are not for users, or belong to other libraries.
 CONSTRUCTED = {"App", "Signature", "chain", "group", "chord", "chunks", "TaskCall", "TaskOutcome"}
 SOURCE_REFERENCE = re.compile(r"\s\((see\s)?(app|consumer)/[\w/.]+\)")
@@ -184,7 +189,10 @@ def _exceptions() -> Iterator[str]:
     yield "## Exceptions\n\nImport them from `greenworker.errors`.\n"
     yield from ("| Exception | Bases | Meaning |", "|---|---|---|")
     for name, value in vars(errors).items():
-        if inspect.isclass(value) and issubclass(value, BaseException) and not name.startswith("_"):
+        is_exception = inspect.isclass(value) and issubclass(value, BaseException)
+        if is_exception and not name.startswith("_") and name not in OF_THE_WORKER:
             bases = ", ".join(base.__name__ for base in value.__bases__)
             meaning = _excerpt(name, _docstring(value, name))
             yield f"| `{name}` | {bases} | {' '.join(meaning.split())} |"
+    names = ", ".join(f"`{name}`" for name in OF_THE_WORKER)
+    yield f"\nThe worker and the commands also report these: {names}."

@@ -103,7 +103,6 @@ _SELF_EXPLANATORY = {"[task PATTERN]", "[beat NAME]"}
 _PATTERN_RULES = re.compile(r", where \* matches any characters and \? matches one|If several patterns match,[^.]*\.\s")
 
 
-
 @dataclass(frozen=True, slots=True)
 class _Purpose:
     """A part of the page. Settings are listed as in ``[worker] app queues [task] history``.
