@@ -41,7 +41,8 @@ Lists are separated by commas or whitespace. Comments must be on their own line.
 `@ : / ? %`.
 
 In a PATTERN, `*` matches any characters and `?` matches one. If several patterns match, each value comes from
-[the most specific section that sets it](../how-to/configuration.md#when-several-patterns-match). A task name may contain spaces and brackets. For a `*`, `?` or `[`
+[the most specific section that sets it](../how-to/configuration.md#when-several-patterns-match).
+A task name may contain spaces and brackets. For a `*`, `?` or `[`
 that is part of the name, write `[*]`, `[?]` or `[[]`.
 
 Where a description ends with *Celery* and a setting, a Celery project's value of that setting replaces the default.
