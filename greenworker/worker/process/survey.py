@@ -21,10 +21,11 @@ from greenworker.app.remote.survey import (
     Survey,
     ask_nodes,
     ask_some,
+    count_other_queues,
     find_other_queues,
     survey,
 )
-from greenworker.app.remote.vitals import collect_vitals
+from greenworker.app.remote.vitals import collect_key_waits, collect_vitals
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.consumer.backlog import Backlog
 from greenworker.control.cluster import Change
@@ -98,12 +99,16 @@ class Surveyor(Backlog):
             ours = [name for name, node in found.nodes.items() if node.clock_offset is not None]
             replies = ask_some(self._app.control, "task_failures", {"tracebacks": False}, ours, KNOWN_NODE_TIMEOUT)
             observed = collect_vitals(self._app.control, self._app.settings, found, KNOWN_NODE_TIMEOUT)
+            observed["parked_keys"] = collect_key_waits(
+                self._app.control, found, observed["vitals"], KNOWN_NODE_TIMEOUT
+            )
             observed["vitals"][self.consumer.node.hostname] = self.consumer.node.vitals.report()  # even without control
             observed["schedule"] = {} if found.broker.alarms else schedule_report(self._app)
             if found.nodes and time.monotonic() >= self._other_queues_deadline:
                 self._other_queues_deadline = time.monotonic() + OTHER_QUEUES_INTERVAL
                 self._other_queues = find_other_queues(self._app, found)
-            observed["other_queues"] = self._other_queues
+            # They stay out of the survey, and so out of purges, because they may be another project's.
+            observed["unknown_queues"] = count_other_queues(self._app, self._other_queues)
         return {
             "observed": observed,
             "backlog": self._backlog(found),
