@@ -366,7 +366,7 @@ class App(Client):
         """Send many tasks, confirmed in batches of 1,000, and return once the broker has confirmed them all.
 
         Each call is a signature or a ``(task, args, kwargs, options)`` tuple whose trailing items are optional. Raises
-        the same errors as ``send_task``, and BulkError, which lists the sent and unsent calls, if the broker does not
+        the same errors as ``apply_async``, and BulkError, which lists the sent and unsent calls, if the broker does not
         confirm some. If a call is invalid, the calls before it may have been sent, unless it is among the first 100.
         """
         return send_all(self, calls)

@@ -278,13 +278,17 @@ class Task(TaskHooks, Generic[Arguments, Returned_co, Called_co]):  # noqa: UP04
         return self.app.send_task(self.name, args, kwargs, **options)
 
     def _check_call(self, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> None:
+        self.check_arguments(args, kwargs)
+        self.check_name()
+
+    def check_arguments(self, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> None:
+        """Raise TypeError if the function does not take these arguments, unless ``typing`` is off."""
         if self._signature is not None:
             try:
                 if kwargs or len(args or ()) not in self._positional_counts:
                     self._signature.bind(*(args or ()), **(kwargs or {}))
             except TypeError as exc:
                 raise TypeError(f"task {self.name}: {exc}") from None
-        self.check_name()
 
     async def adelay(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> AsyncResult[Returned_co]:
         """Like ``delay``, without blocking the event loop."""

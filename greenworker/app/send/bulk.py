@@ -13,7 +13,7 @@ from greenworker.app.client import Client
 from greenworker.app.result import AsyncResult
 from greenworker.app.send import outages
 from greenworker.app.send.messages import id_of
-from greenworker.app.send.overrides import SendCall, apply_overrides, is_overridden
+from greenworker.app.send.overrides import SendCall, apply_overrides, is_original, is_overridden
 from greenworker.app.send.unique import may_lock, publish_locked
 from greenworker.app.signature import Callee, Signature
 from greenworker.broker.publisher import Outgoing
@@ -28,7 +28,7 @@ _Parts = tuple[str, Sequence[Any] | None, Mapping[str, Any] | None, Mapping[str,
 def send_all(app: Client, calls: Iterable[Call]) -> list[AsyncResult]:
     """Send all ``calls``, in order. See ``App.bulk``."""
     sent: list[AsyncResult] = []
-    for chunk in _chunks(calls):
+    for chunk in _chunks(app, calls):
         if app.settings.task.always_eager:
             sent += [app.send_task(name, args, kwargs, **options) for name, args, kwargs, options in chunk]
         else:
@@ -109,23 +109,38 @@ def _bulk_error(
     return error
 
 
-def _chunks(calls: Iterable[Call]) -> Iterator[list[_Parts]]:
+def _chunks(app: Client, calls: Iterable[Call]) -> Iterator[list[_Parts]]:
     iterator = iter(calls)
-    while chunk := [_parts(call) for call in itertools.islice(iterator, CHUNK)]:
+    while chunk := [_parts(app, call) for call in itertools.islice(iterator, CHUNK)]:
         yield chunk
 
 
-def _parts(call: Call) -> _Parts:
+def _parts(app: Client, call: Call) -> _Parts:
     if isinstance(call, Mapping):
         signature = call if isinstance(call, Signature) else Signature(call)
         if signature.subtask_type is not None:
             raise TypeError(f"bulk: expected single tasks, got a {signature.subtask_type}; send it with apply_async")
+        _check_arguments(app, signature.task, signature.args, signature.kwargs)
         return signature.task, signature.args, signature.kwargs, signature.options
     if isinstance(call, (tuple, list)) and 1 <= len(call) <= 4:
         parts: list[Any] = [*call, None, None, None]
         task, args, kwargs, options = parts[:4]
-        return _name(task), args, kwargs, options or {}
+        name = _name(task)
+        if not isinstance(task, str):  # as with ``send_task``, a name may stand for a task of another program
+            _check_arguments(app, name, args, kwargs)
+        return name, args, kwargs, options or {}
     raise TypeError(f"bulk: expected a signature or (task, args, kwargs, options), got {call!r}")
+
+
+def _check_arguments(app: Client, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> None:
+    task = app.tasks.find(name)
+    if task is None:
+        return
+    try:
+        task.check_arguments(args, kwargs)
+    except TypeError:
+        if is_original(task, "apply_async"):  # an override may add the missing ones, and they are checked after it
+            raise
 
 
 def _name(task: str | Callee) -> str:

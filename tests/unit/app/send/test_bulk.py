@@ -52,7 +52,7 @@ def test_bulk_accepts_signatures_dicts_and_tuples(project: Project) -> None:
     calls = [
         add.s(1),
         dict(add.s(2).set(queue="q")),
-        (add,),
+        ("shop.add",),
         (add, (3,)),
         ["other.task", [4], {"y": 5}, {"countdown": 5, "link": add.s()}],
     ]
@@ -125,6 +125,19 @@ def test_invalid_call_after_valid_ones_raises(project: Project, wrong: Any) -> N
     define(project.app)
     with pytest.raises((TypeError, EncodeError), match=r"task shop\.add: (args|kwargs) must be|cannot be encoded"):
         project.app.bulk([("shop.add", (1,)), ("shop.add", (2,)), wrong])
+
+
+def test_arguments_are_checked_as_for_a_single_call(project: Project) -> None:
+    add = define(project.app)
+    for send in (
+        lambda: add.bulk([(1,), (1, 2, 3)]),
+        lambda: project.app.bulk([(add, (1,), {"z": 2})]),
+        lambda: project.app.bulk([add.s()]),
+    ):
+        with pytest.raises(TypeError, match=r"task shop\.add: .*argument"):
+            send()
+    assert project.publisher.sent == []
+    assert len(project.app.bulk([("shop.add", (1, 2, 3))])) == 1  # a name is not checked, as in send_task
 
 
 def test_bulk_buffers_and_publishes_one_chunk_at_a_time(app: App) -> None:
