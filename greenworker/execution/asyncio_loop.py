@@ -103,6 +103,7 @@ class CoroutineCall(CoroutineWrapper):
         if pending is not None:
             assert self.task is not None
             self.task.uncancel()  # otherwise asyncio.timeout and TaskGroup would still see a cancellation
+            _abort_awaited_group(self._body)
             exc = pending
         try:
             return self._body.throw(exc)
@@ -125,6 +126,19 @@ class CoroutineCall(CoroutineWrapper):
         self._has_ended = True
         self._on_end()
         raise StopIteration
+
+
+def _abort_awaited_group(coroutine: Any) -> None:
+    """Cancel the tasks of the TaskGroup at whose end ``coroutine`` waits, if there is one.
+
+    There a group expects only a cancellation. With any other exception, it would leave its tasks running.
+    """
+    while hasattr(coroutine, "cr_await"):
+        frame = coroutine.cr_frame
+        if frame is not None and frame.f_code is asyncio.TaskGroup.__aexit__.__code__:
+            get_local(frame, "self")._abort()
+            return
+        coroutine = coroutine.cr_await
 
 
 _STEP_CODES = frozenset({CoroutineCall.send.__code__, CoroutineCall.throw.__code__})

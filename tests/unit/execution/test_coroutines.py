@@ -55,6 +55,11 @@ def test_soft_limit_is_raised_at_await_and_can_be_caught(pool: str) -> None:
 
 
 @green_pools
+def test_soft_limit_at_the_end_of_a_task_group_cancels_its_tasks(pool: str) -> None:
+    coroutine_scene(pool, load_program("coroutines/soft_limit_in_group"))
+
+
+@green_pools
 def test_hard_limit_cancels_coroutine_and_waits_for_it_to_finish(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/hard_limit"))
 
