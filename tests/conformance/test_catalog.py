@@ -15,6 +15,7 @@ from tests.support.worker import Worker
 # A worker with the locked versions, or with one of the pools, does not need these.
 NOT_ALWAYS_PATCHED = {
     "psycopg.waiting:wait_connect",  # eventlet
+    "geventhttpclient.client:HTTPClient.request",  # eventlet
     "celery.app.base:Celery.send_task",  # after in_transaction
     "threading:_start_new_thread",
     "threading:_start_joinable_thread",

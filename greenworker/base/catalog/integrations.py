@@ -104,6 +104,18 @@ ROWS = (
         optional_names={"channels_redis.core:RedisChannelLayer()": "_layers"},
     ),
     Row(
+        name="geventhttpclient",
+        module="geventhttpclient.client",
+        kind=Kind.GREEN,
+        installer="gevent_clients:install",
+        change="Under eventlet, a request raises an error.",
+        reason="It waits in gevent's hub, which never returns to eventlet's.",
+        loss="Under eventlet, a request stops all tasks for good",
+        code="integrations/gevent_clients.py",
+        tested=Versions("geventhttpclient", "2.7", "2.7"),
+        patches={"geventhttpclient.client:HTTPClient": "request"},
+    ),
+    Row(
         name="sqlalchemy",
         module="sqlalchemy",
         kind=Kind.GREEN,

@@ -90,6 +90,18 @@ def skip_gevent_under_eventlet(site: Site, client: str) -> None:
         pytest.skip("gevent's sockets block eventlet's hub")
 
 
+@pytest.mark.every_environment
+def test_geventhttpclient_fails_in_a_green_task_of_eventlet_and_works_elsewhere(site: Site, tag) -> None:
+    url = f"{site.two.url}/{tag}/slow/0"
+    ids = [each for place in ("green", "child") for each in site.scene.send(place, "get", "geventhttpclient", url)]
+    green, in_child = outcomes(site.scene, ids)
+    assert in_child == "ok"
+    if site.pool == "eventlet":
+        assert "geventhttpclient needs the gevent pool" in str(green)
+    else:
+        assert green == "ok"
+
+
 @pytest.mark.parametrize("client", CLIENTS)
 def test_the_parallel_calls_of_tasks_and_children_count_until_their_bodies_end(site: Site, client: str, tag) -> None:
     """The last calls wait for longer than their timeout."""
