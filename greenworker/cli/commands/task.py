@@ -12,6 +12,7 @@ from datetime import datetime
 from typing import Any
 
 from greenworker.app.app import App
+from greenworker.app.remote.aftermath import unknown_ids
 from greenworker.app.remote.dead_letters import find_dead_letters
 from greenworker.app.remote.history import find_tasks, merge_entries
 from greenworker.app.remote.stored_history import HistoryReader
@@ -43,6 +44,7 @@ from greenworker.protocol.results import (
     RECEIVED,
     REJECTED,
     RETRY,
+    REVOKED,
     STARTED,
     SUCCESS,
     ResultMeta,
@@ -177,9 +179,21 @@ class TaskSearch:
         task["workflow"] = tree = self._read(lambda: WorkflowReader(app).around(self._id))
         if task["state"] == UNKNOWN and tree is not None and "id" not in tree:
             task["state"] = overall_state(tree)
+        if task["state"] in {UNKNOWN, REVOKED} and not history:  # a revoke stores that state for any id
+            self._warn_if_shortened(found)
         task["ended"] = task["state"] in {*READY_STATES, IGNORED} or task["dead_letter"] is not None
         task["backlog"] = {queue.name: queue.depth for queue in found.queues if queue.depth}
         return {**task, "history": history, "children": list(children.values())}, found
+
+    def _warn_if_shortened(self, found: Survey) -> None:
+        """Lists show only the start of an id, which is easy to copy from there."""
+        if not found.nodes:
+            return
+        with self._app.control.connected() as control:
+            unknown = unknown_ids(control, [self._id], list(found.nodes), reply_timeout(self._namespace.timeout))
+        whole_ids = ", ".join(unknown.get(self._id, ()))
+        if whole_ids:
+            self._warn(one_line(f"{self._id} is only the start of {whole_ids}. To see such a task, give its whole id"))
 
     def _stored_family(self) -> list[dict[str, Any]]:
         """Return the latest stored runs of this task, and of its children."""

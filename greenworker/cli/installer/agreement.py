@@ -92,6 +92,8 @@ def _print_findings(findings: Sequence[Finding]) -> int:
             successes.append(finding.text)
         elif is_about_senders:
             print_stderr(f"But the project's tasks may never run. {finding.text}.\nTo fix that, {finding.fix}")
+            if finding.check == trial.CHECK:
+                print_stderr("Then run this command again to check it. greenworker doctor sends no test task.")
             code = EXIT_UNAVAILABLE
     if code == EXIT_OK:  # beside a failure, "the tasks reach the broker" would mislead
         for text in successes:

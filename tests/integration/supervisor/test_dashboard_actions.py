@@ -239,6 +239,7 @@ def test_revoking_a_shortened_id_says_that_it_matches_nothing(scene, command):
     assert code == 0
     assert f"has the id {task_id[:8]}. It is the start of {task_id}" in errors
     assert "has the id never-sent" in errors
+    assert f"is only the start of {task_id}" in command("task", task_id[:8])[2]
     assert task_id not in scene.client.control.inspect(node("worker"), 20.0).revoked()
     assert command("control", "revoke", task_id, "terminate=yes", *TO_WORKER)[::2] == (0, "")
 
