@@ -373,11 +373,12 @@ class WorkController:
     def _stop(self) -> None:
         """Stop all steps, without waiting for tasks whose messages were requeued."""
         self._restarter.stop()
+        deadline = self.clock.monotonic() + EXIT_TIMEOUT  # one for all, since each signal has its own announcement
         for announced in tuple(self._announcements):
             if self.shutdown.is_patient:
                 announced.wait()  # the guardian's deadline also ends this wait
             else:
-                announced.wait(EXIT_TIMEOUT)
+                announced.wait(max(0.0, deadline - self.clock.monotonic()))
         if self.shutdown.requeued:
             self.blueprint.terminate(self)
             logger.warning("Stopped; %s", self.shutdown.summary())
