@@ -104,9 +104,12 @@ class LimitWaits:
         limit = max(candidates, key=lambda limit: (hosts.pause_of(limit).seconds, calls[limit]))
         pause = hosts.pause_of(limit)
         held_by = stats.held_by(time.monotonic())
+        runs = stats.ended + stats.running
         calls_per_task = 1.0
         if named == [limit] and stats.ended >= MIN_RUNS:
-            calls_per_task = max(1, hosts.count_calls(stats.name)) / (stats.ended + stats.running)
+            calls_per_task = max(1, hosts.count_calls(stats.name)) / runs
+        # With full slots the scheduler never gets as far as the host, but a free slot would not help.
+        is_stopped = pause.seconds > 0 and named == [limit] and 2 * hosts.count_calls(stats.name) >= runs
         is_shared = limit.section.rate_scope == "cluster"
         quotas = () if limit.rate is None else parse_rates(limit.section.rate_limit)
         yield LimitWait(
@@ -114,7 +117,7 @@ class LimitWaits:
             terms=host_terms(hosts.describe_limit(limit)),
             tasks=[stats.name],
             queue=stats.queue,
-            holds=held_by is HOST or (held_by is not RATE and calls[limit] > 0),
+            holds=is_stopped or held_by is HOST or (held_by is not RATE and calls[limit] > 0),
             started=min(calls[limit], stats.running),
             quotas=self._share([Quota(each.count / calls_per_task, each.period) for each in quotas], is_shared),
             is_shared=is_shared,
@@ -130,17 +133,18 @@ class LimitWaits:
         is_shared = rates.is_shared(stats.name)
         parked = 0 if id(rate) in counted else rate.count_parked(now)
         counted.add(id(rate))
+        pause = rate.used_up_for(now)
         yield LimitWait(
             name=f"rate_limit of {rates.budget_of(stats.name)}",
             terms=[rate_terms(self._node.app.tasks[stats.name].rate_limit, is_shared=is_shared)],
             tasks=[stats.name],
             queue=stats.queue,
-            holds=stats.held_by(now) is RATE or parked > 0,
+            holds=stats.held_by(now) is RATE or parked > 0 or pause > 0,
             is_task_rate=True,
             parked=parked,
             quotas=self._share(rate.quotas_in_starts, is_shared),
             is_shared=is_shared,
-            pause=rate.used_up_for(now),
+            pause=pause,
             pause_reason=QUOTA,
         )
 

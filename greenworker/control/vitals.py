@@ -53,8 +53,9 @@ MAIN_THREAD = "self"  # in /proc
 MAX_QUEUES, MAX_TASKS = 100, 500  # in a reply
 MAX_STACK_NAMES, MAX_STACKS = 10, 20  # names whose stacks are read, and stacks of each
 
-# The paths of code that waits for a connection, and for a query
+# The paths of code that waits for a host's limit, for a connection, and for a query
 _WAITS = {
+    "host": re.compile(r"/broker/limits/calls/gate\.py"),
     "pool": re.compile(r"/database_pool\.py|/integrations/pools\.py|/sqlalchemy/pool/|/psycopg_pool/"),
     "database": re.compile(r"/django/db/backends/|/sqlalchemy/engine/|/psycopg|/pymysql/|/MySQLdb/"),
 }
@@ -381,7 +382,7 @@ def _place_of(request: Request) -> Run:
     """Return the project's line at which a running task is, and what it is busy with, as ``waits_for``.
 
     "cpu" means that its child process is computing or waiting for a core, so a green task never gets it. "pool" means
-    that it waits for a free connection, and "database" that it waits for a query.
+    that it waits for a free connection, "database" for a query, and "host" for the limit of a host that it calls.
     """
     stack = locations(request)
     line = project_line(stack)

@@ -113,6 +113,15 @@ def test_no_window_exceeds_a_quota_and_the_binding_one_is_used(rate, binding, wo
     assert cluster.use(binding) > 0.92
 
 
+def test_every_worker_knows_for_how_long_a_quota_is_used_up():
+    cluster = Cluster("10/s, 20/d")
+    rates = [cluster.shared() for _ in range(3)]
+    for number, rate in enumerate(rates):
+        cluster.work(number, rate, lambda: 1)
+    cluster.run(20)
+    assert [rate.used_up_for(cluster.now) / 3_600 for rate in rates] == pytest.approx([24] * 3, abs=1)
+
+
 def test_late_starts_count_from_when_they_happen():
     cluster = Cluster("10/s, 1000/m", stalls=0.1)
     for number in range(3):

@@ -64,8 +64,11 @@ class QuotaRate(Rate):
         return max(quota.period + margin(quota) for quota in self.quotas)
 
     def used_up_for(self, now: float) -> float:
-        seconds = self.full_until - now
+        seconds = self._used_up_until() - now
         return seconds if seconds > self.interval + HORIZON else 0.0
+
+    def _used_up_until(self) -> float:
+        return self.full_until
 
     def delay(self, now: float, waiting: int) -> float:
         return self.delay_for(now, self._ones, itertools.repeat(self._ones), waiting)
@@ -190,11 +193,15 @@ class SharedQuotas(QuotaRate):
         self._is_correcting = False
         self._taken = 0  # since a start was last left unused
         self._ask_at = 0.0  # infinite while a question is on its way
+        self._room_at = -math.inf  # like ``full_until``, but whichever worker has the turn
 
     @property
     def memory(self) -> float:
         """The store has the counts."""
         return TURN_TIMEOUT
+
+    def _used_up_until(self) -> float:
+        return self._room_at
 
     def _delay(self, now: float, weights: Weights, behind: Iterable[Weights], waiting: int) -> float:
         may_ask = now >= self._ask_at  # before the grants are read, so that those of the last answer are among them
@@ -285,6 +292,7 @@ class SharedQuotas(QuotaRate):
                 due = store_time.reached_at(booked_at)
                 self._new_grants.append(Grant(weights, booked_at, due, max(due, now) + self._usable_for, store_time))
             self.full_until = store_time.reached_at(booking.next_at)
+            self._room_at = store_time.reached_at(booking.room_at or booking.next_at)
             pause = 0.0
             if len(booking.starts) < len(wanted):
                 pause = min(max(POLL_INTERVAL, self.full_until - now - HORIZON), MAX_PAUSE)

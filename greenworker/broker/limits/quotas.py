@@ -101,10 +101,14 @@ class UsageClaim(Protocol):
 
 @record
 class Booking:
-    """The times of the first of the wanted starts. If some are missing, ``next_at`` is the earliest for the next."""
+    """The times of the first of the wanted starts. If some are missing, ``next_at`` is the earliest for the next.
+
+    During another worker's turn that is only the end of the turn, so ``room_at`` says from when the quotas have room.
+    """
 
     starts: Sequence[float]
     next_at: float
+    room_at: float | None = None
 
 
 @dataclass(slots=True)
@@ -208,7 +212,7 @@ class Usage:
         is_turn_taken = now < self.turn_until
         if is_turn_taken and self.turn_of != claim.owner:
             self.next_turn_of = self.next_turn_of or claim.owner
-            return Booking([], self.turn_until)
+            return Booking([], self.turn_until, self.room_at(claim.quotas, claim.wanted[0]))
         booking = self._book_starts(claim, now)
         if booking.starts:
             self._pass_turn(claim.owner, now)

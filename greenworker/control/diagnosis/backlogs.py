@@ -12,6 +12,7 @@ from typing import NamedTuple
 from greenworker.base.patterns import matches
 from greenworker.base.units import MINUTE
 from greenworker.control.diagnosis.model import MAX_NAMES, PROBLEM, WARNING, Deployment, Finding, Queue, listing, span
+from greenworker.control.diagnosis.rate_times import BINDING_SHARE, least_seconds
 from greenworker.control.diagnosis.stuck import MORE_CPU, level_of
 from greenworker.control.diagnosis.vitals import NodeVitals, Point, TaskVitals
 
@@ -146,14 +147,44 @@ def _check_parked(found: Deployment, queue: str) -> Iterator[Finding]:
             continue
         drain = max(delay, _parked_drain_time(found, queue, {name: count}))
         if count >= MIN_BACKLOG and drain > LONG_DRAIN:
-            text = f"{count:,} task(s) of {name} need about {span(drain)}. The bottleneck is their limit"
-            fix = f"raise max_running or the rate of {name}; {BY_KEY}"
-            yield Finding(WARNING, "backlog", text, fix, "behind", f"{name} in {queue}")
+            cause, fix = _describe_parked_bottleneck(found, queue, name, limits, delay, drain)
+            text = f"{count:,} task(s) of {name} need about {span(drain)}{cause}"
+            yield Finding(WARNING, "backlog", text, f"{fix}; {BY_KEY}", "behind", f"{name} in {queue}")
     drain = _parked_drain_time(found, queue, in_turns)
     if in_turns.total() >= MIN_BACKLOG and drain > LONG_DRAIN:
         cause, fix = _describe_bottleneck(found, queue, in_turns)
         text = f"{in_turns.total():,} task(s) of {listing(in_turns)} take turns, and need up to {span(drain)}{cause}"
         yield Finding(WARNING, "backlog", text, f"{fix}; {BY_KEY}", "behind", f"turns in {queue}")
+
+
+def _describe_parked_bottleneck(
+    found: Deployment, queue: str, name: str, limits: Counter[str], delay: float, drain: float
+) -> tuple[str, str]:
+    """Like ``_describe_bottleneck``. The tasks need ``drain`` seconds, and a rate per key accounts for ``delay``.
+
+    Tasks also stay in the side queue of a limit while it has room, if no worker has a slot for them.
+    """
+    rates = {
+        node_name: [wait]
+        for node_name, node in found.vitals.items()
+        for wait in node.limits or ()
+        if wait.is_task_rate and name in wait.tasks and queue in node.queues
+    }
+    if rates:
+        delay = max(delay, least_seconds(limits.total(), rates))
+    fix = f"raise max_running or the rate of {name}"
+    if delay >= BINDING_SHARE * drain or not lacks_slots(found, queue):
+        return ". The bottleneck is their limit", fix
+    if rates and all(limit.endswith(AT_ITS_RATE) for limit in limits):
+        return _describe_bottleneck(found, queue, {name: limits.total()})
+    return ". They have a limit, and all slots are busy", f"raise concurrency (-c) or add workers, or else {fix}"
+
+
+def lacks_slots(found: Deployment, queue: str) -> bool:
+    """Return whether all of a queue's consumers are full. A slot may just have become free."""
+    consumers = _consumers(found, queue)
+    full = [node for node in consumers if node.is_full or any(task.held_by == "slots" for task in node.tasks.values())]
+    return bool(consumers) and len(full) == len(consumers)
 
 
 def _parked_drain_time(found: Deployment, queue: str, parked: Mapping[str, int]) -> float:
@@ -265,10 +296,12 @@ def _bottleneck(found: Deployment, node: NodeVitals, queue: str, sample: Mapping
     tasks = node.tasks
     if not tasks:
         return None
+    name = max(tasks, key=lambda name: (tasks[name].waiting.get(queue, 0), sample.get(name, 0)))
+    for wait in node.limits or ():
+        if wait.holds and wait.pause and wait.queue == queue and name in wait.tasks:  # then a free slot would not help
+            return Bottleneck("rate" if wait.is_task_rate else "host", name, None)
     if node.is_full:  # the tasks in the slots matter, whatever waits
         name = max(tasks, key=lambda name: tasks[name].running)
-    else:
-        name = max(tasks, key=lambda name: (tasks[name].waiting.get(queue, 0), sample.get(name, 0)))
     key = _bottleneck_key(node, tasks[name], found.usual(name))
     return None if key is None else Bottleneck(key, name, tasks[name].line)
 

@@ -6,20 +6,20 @@ This is no rule, because a limit that holds tasks back does what it was told. Th
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from greenworker.base.records import record
-from greenworker.control.diagnosis.backlogs import AT_ITS_RATE, IN_TURNS, LIMIT_SUFFIX, held_in_workers
+from greenworker.control.diagnosis.backlogs import AT_ITS_RATE, IN_TURNS, LIMIT_SUFFIX, held_in_workers, lacks_slots
 from greenworker.control.diagnosis.limit_terms import pause_text
 from greenworker.control.diagnosis.model import Deployment, ParkedKey, span
+from greenworker.control.diagnosis.rate_times import BINDING_SHARE, NodeWaits, deciding_wait, least_seconds
 from greenworker.control.diagnosis.vitals import LimitWait
 
 MIN_SECONDS = 5.0  # a backlog that needs less is not listed
 LONG_HEAD = 10.0  # seconds of running, from which the first task of an ordered key is mentioned
 MAX_LISTED = 100
-
-type NodeWaits = Mapping[str, Sequence[LimitWait]]  # of one limit, by node
+SLOWED_BY_SLOTS = "All slots are busy, so they start more slowly than the limit allows"
 
 
 @record
@@ -67,7 +67,20 @@ def _of_names(found: Deployment) -> Iterator[LimitedBacklog]:
             waiting = sum(_count_unstarted(found, wait) for wait in held.values())
             waiting += sum(wait.started + wait.parked for wait in waits)
             of_held = {name: [wait for wait in own if wait.tasks[0] in held] for name, own in nodes.items()}
-            yield _estimate(waiting, {name: own for name, own in of_held.items() if own})
+            yield _of_name(found, waiting, {name: own for name, own in of_held.items() if own})
+
+
+def _of_name(found: Deployment, waiting: int, nodes: NodeWaits) -> LimitedBacklog:
+    """Estimate a backlog, and say so if it is the slots that slow it down, rather than its rate."""
+    backlog = _estimate(waiting, nodes)
+    wait = deciding_wait(nodes)
+    if wait.pause or not (wait.is_task_rate and lacks_slots(found, wait.queue)):
+        return backlog
+    if not any(each.pace for own in nodes.values() for each in own):
+        return replace(backlog, is_lower_bound=True)
+    if least_seconds(waiting, nodes) < BINDING_SHARE * (backlog.seconds or 0.0):
+        return replace(backlog, note=SLOWED_BY_SLOTS)
+    return backlog
 
 
 def _count_at_its_rate(found: Deployment, wait: LimitWait) -> int:
@@ -160,46 +173,18 @@ def _of_other_keys(waiting: int, waits: Sequence[LimitWait]) -> LimitedBacklog:
 def _estimate(waiting: int, nodes: NodeWaits) -> LimitedBacklog:
     """Go by the measured pace or by the rates, whichever takes longer. A pause spoils the former, and comes on top."""
     waits = [wait for own in nodes.values() for wait in own]
-    holding = [wait for wait in waits if wait.holds] or waits
-    first_to_open = min(holding, key=lambda wait: wait.pause)
-    pause = first_to_open.pause
+    deciding = deciding_wait(nodes)
+    pause = deciding.pause
     pace = sum(wait.pace for wait in waits)
-    seconds = pause + seconds_at_rates(waiting, _sum_quotas(nodes))
+    seconds = least_seconds(waiting, nodes)
     if pace and not pause:
         seconds = max(seconds, waiting / pace)
     return LimitedBacklog(
-        limit=first_to_open.name,
+        limit=deciding.name,
         terms=list(dict.fromkeys(term for wait in waits for term in wait.terms)),
         tasks=sorted({task for wait in waits for task in wait.tasks}),
         waiting=waiting,
         seconds=seconds or None,
-        is_lower_bound=bool(pause) or not (pace or first_to_open.is_task_rate),
-        note=pause_text(pause, first_to_open.pause_reason),
+        is_lower_bound=bool(pause) or not (pace or deciding.is_task_rate),
+        note=pause_text(pause, deciding.pause_reason),
     )
-
-
-def _sum_quotas(nodes: NodeWaits) -> dict[float, float]:
-    """Return how many tasks all nodes together may start, by the seconds of the period."""
-    total: defaultdict[float, float] = defaultdict(float)
-    for wait, *_ in nodes.values():  # the names on one node have the limit together
-        for period in {period for _, period in wait.quotas}:
-            count = min(count for count, other in wait.quotas if other == period)
-            if wait.is_shared:
-                total[period] = count
-            else:
-                total[period] += count
-    return total
-
-
-def seconds_at_rates(waiting: int, quotas: Mapping[float, float]) -> float:
-    """Return the least time for some starts. Only the shortest period spreads them: see broker/limits/quotas."""
-    if not (quotas and waiting):
-        return 0.0
-    shortest = min(quotas)
-    interval = shortest / quotas[shortest]
-    times = [waiting * interval]
-    for period, count in quotas.items():
-        rounds, rest = divmod(waiting - 1, count)
-        if period > shortest:
-            times.append(rounds * period + rest * interval)
-    return max(times)

@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 from greenworker.base.patterns import pattern_for
 from greenworker.base.units import MINUTE
+from greenworker.control.diagnosis.limit_terms import pause_text
 from greenworker.control.diagnosis.model import PROBLEM, UNKNOWN, WARNING, Deployment, Finding, span
-from greenworker.control.diagnosis.vitals import LongRun, NodeVitals, Run, TaskVitals
+from greenworker.control.diagnosis.vitals import LimitWait, LongRun, NodeVitals, Run, TaskVitals
 
 STUCK_AFTER = MINUTE
 FIRST_RUN_LIMIT = 5 * MINUTE  # until then, a task that has never succeeded may simply be a long one
@@ -18,6 +19,7 @@ HANGING_FACTOR = 10  # times that success, before a single run is reported even 
 MIN_WAIT = 5.0  # seconds; any task waits for a moment
 LIMITS = {"pool", "database"}  # what a task can wait for that only a finished run frees
 MORE_CPU = "raise the CPU limit, or move other programs off this machine. More tasks at once cannot help"
+RAISE_HOST_LIMIT = "wait, or raise the section [host] if the host allows more; greenworker inspect services shows it"
 
 
 class Shortage(NamedTuple):
@@ -51,7 +53,7 @@ def check_stuck(found: Deployment) -> Iterator[Finding]:
             yield stuck
         for name, task in node.tasks.items():
             if stuck is None or stuck.subject != f"{name} on {node_name}":
-                yield from _check_oldest(node_name, name, task, found.usual(name))
+                yield from _check_oldest(found, node_name, name)
 
 
 def _shortages(found: Deployment, node: NodeVitals) -> Iterator[Shortage]:
@@ -94,25 +96,49 @@ def _check_shortage(found: Deployment, node: str, shortage: Shortage) -> Finding
     command = f"greenworker control terminate_task {shlex.quote(pattern_for(name))}"
     fix = f"add a timeout there, or a time_limit; to stop them now: {command}"
     action = ("stack", task.id, node)
+    limit = _host_limit(found.vitals[node], name)
+    if task.waits_for == "host" and limit is not None and limit.pause:  # without a pause, the calls ahead may hang
+        return Finding(WARNING, "stuck", text + _describe_limit(limit), RAISE_HOST_LIMIT, "busy", f"{name} on {node}")
     if is_certain:
         return Finding(PROBLEM, "stuck", text, fix, "stuck", f"{name} on {node}", action)
     return Finding(UNKNOWN, "stuck", text, f"if that is too long, {fix}", "busy", f"{name} on {node}", action)
 
 
-def _check_oldest(node: str, name: str, task: TaskVitals, usual: float | None) -> Iterator[Finding]:
-    """Warn if a task name's oldest run seems to hang. ``usual`` is the seconds of its longest recent success, if any.
+def _check_oldest(found: Deployment, node: str, name: str) -> Iterator[Finding]:
+    """Warn if a task name's oldest run seems to hang.
 
-    The run must be overdue, which ``level_of`` calls PROBLEM, and have lasted HANGING_FACTOR times ``usual``. The
-    finding is only a warning, because this does not check whether the run keeps other tasks from starting.
+    The run must be overdue, which ``level_of`` calls PROBLEM, and have lasted HANGING_FACTOR times its longest recent
+    success. The finding is only a warning, because this does not check whether the run keeps other tasks from starting.
     """
+    task = found.vitals[node].tasks[name]
+    usual = found.usual(name)
     run = task.oldest or task.typical
     if level_of(task, run, usual) != PROBLEM or run.age < HANGING_FACTOR * (usual or 0.0):
         return
     text = f"The oldest of {task.running:,} run(s) of {name} on {node} has lasted {_describe(run, usual)}"
+    if run.waits_for == "host":  # It does not hang. The finding has no kind, as the dashboard has tables for limits.
+        yield Finding(WARNING, "stuck", text + _describe_limit(_host_limit(found.vitals[node], name)), RAISE_HOST_LIMIT)
+        return
     fix = f"add a timeout there, or a time_limit; to stop it now: greenworker control terminate {task.id}"
     if usual is None:
         fix = f"if that is too long, {fix}"
     yield Finding(WARNING, "stuck", text, fix, "hanging", f"{name} on {node}", ("stack", task.id, node))
+
+
+def _host_limit(node: NodeVitals, name: str) -> LimitWait | None:
+    """Return the limit of a host for which a task name's calls wait, if the node names one."""
+    return next((wait for wait in node.limits or () if wait.started and name in wait.tasks), None)
+
+
+def _describe_limit(limit: LimitWait | None) -> str:
+    if limit is None:
+        return ". It waits for the limit of a host"
+    text = f". It waits for the limit of {limit.name}"
+    if limit.terms:
+        text += f" ({'; '.join(limit.terms)})"
+    if limit.pause:
+        text += f". {pause_text(limit.pause, limit.pause_reason)}"
+    return text
 
 
 def level_of(task: TaskVitals, run: Run, usual: float | None) -> str | None:

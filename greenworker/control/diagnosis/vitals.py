@@ -23,7 +23,7 @@ class Point(NamedTuple):
 
 @record
 class Run:
-    """A running task. It ``waits_for`` "cpu", "pool" or "database", if that is known, at a ``line`` of the project."""
+    """A running task. It ``waits_for`` "cpu", "pool", "database" or "host", if known, at a ``line`` of the project."""
 
     age: float = 0.0
     waits_for: str | None = None

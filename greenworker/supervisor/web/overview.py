@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import greenworker
 from greenworker.base.records import record
 from greenworker.control.diagnosis.backlogs import age_of
-from greenworker.control.diagnosis.limited import limited_backlogs
+from greenworker.control.diagnosis.limited import LimitedBacklog, limited_backlogs
 from greenworker.control.diagnosis.model import LEVELS, Deployment, Queue
 from greenworker.control.diagnosis.processes import MissingNode, SupervisorStatus, check_processes
 from greenworker.control.diagnosis.rules import check_deployment
@@ -311,8 +311,14 @@ class Overview:
         found = self._deployment(status, detailed)
         status["queues"] += self._unknown_queues({queue["name"] for queue in queues})  # they have a rule of their own
         schedule = [asdict(entry) for entry in timetable(found)]
-        limited = [asdict(each if detailed else replace(each, key="")) for each in limited_backlogs(found)]
+        limited = [asdict(each if detailed else replace(each, key="")) for each in self._limited_backlogs(found)]
         return {**status, "findings": worst_first(status, found), "schedule": schedule, "limited": limited}
+
+    def _limited_backlogs(self, found: Deployment) -> list[LimitedBacklog]:
+        """Go by the depths at the last poll of the nodes. Newer ones lack the tasks that workers have taken since."""
+        depths = {name: queue.get("depth") or 0 for name, queue in self.fleet.queues.items()}
+        queues = [replace(queue, depth=depths.get(queue.name, queue.depth)) for queue in found.queues]
+        return limited_backlogs(replace(found, queues=queues))
 
     def missing_nodes(self) -> list[MissingNode]:
         """Return the missing nodes, except this supervisor's processes, about which it knows more."""

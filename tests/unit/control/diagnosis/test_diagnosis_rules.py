@@ -133,6 +133,23 @@ def test_one_hanging_run_among_healthy_ones_is_a_warning():
     assert found.fix.endswith("greenworker control terminate 1")  # a signal's name would be taken for another id
 
 
+SPENT = {"tasks": ["a"], "queue": "q", "holds": True, "pause": 86_400.0, "pause_reason": "quota"}
+SPENT_HOST = {**SPENT, "name": "host api:443", "terms": ["20/d in each worker"], "started": 4}
+
+
+@pytest.mark.parametrize(("slots", "kind"), [(1_000, ""), (4, "busy")])
+def test_calls_that_wait_for_a_closed_host_do_not_hang(slots, kind):
+    [found] = check_deployment(deployment(node({"a": hung(waits_for="host")}, slots=slots, limits=[SPENT_HOST])))
+    assert (found.level, found.kind) == ("warning", kind)
+    assert found.text.endswith("of host api:443 (20/d in each worker). Nothing starts for 24 h: the quota is used up")
+    assert "[host]" in found.fix and "timeout" not in found.fix
+
+
+def test_calls_that_wait_behind_hanging_calls_are_stuck():
+    tasks = {"a": hung(waits_for="host", oldest={"age": 90.0})}
+    assert kinds(deployment(node(tasks, limits=[{**SPENT_HOST, "pause": 0.0}]))) == ["stuck"]
+
+
 def test_a_worker_without_cpu_time_is_told_so_and_nothing_else_is_blamed():
     fields = {
         "holds": [{"task": "a", "default": "slots", "running": 2, "backlog": 8, "per_core": 50}],
@@ -246,6 +263,30 @@ def test_tasks_in_any_kind_of_side_queue_are_behind(limit):
     assert ("their limit" in found.text) == ("turns" not in limit)
 
 
+@pytest.mark.parametrize(
+    ("limit", "per_second", "slots", "cause"),
+    [
+        ("a at its rate", 1.0, 4, "The bottleneck is the number of slots"),
+        ("a at its rate", 0.1, 4, "The bottleneck is their limit"),
+        ("a at its rate", 1.0, 1_000, "The bottleneck is their limit"),
+        ("a per argument customer", 1.0, 4, "They have a limit, and all slots are busy"),
+    ],
+)
+def test_a_limit_is_not_blamed_for_full_slots(limit, per_second, slots, cause):
+    rate = {"tasks": ["a"], "queue": "q", "is_task_rate": True, "quotas": [(per_second, 1)]}
+    vitals = node({"a": task(running=0), "other": task()}, rate=0.1, slots=slots, limits=[rate])
+    [found] = check_deployment(deployment(vitals, limited={"q": {limit: 150}}))
+    assert found.kind == "behind" and found.text.endswith(cause)
+
+
+@pytest.mark.parametrize(("is_task_rate", "cause"), [(True, "the rate_limit of a"), (False, "a host that a calls")])
+def test_full_slots_are_not_blamed_for_a_spent_quota(is_task_rate, cause):
+    tasks = {"a": task(2, running=0, held_by="slots"), "other": task()}
+    vitals = node(tasks, lambda ago: 2, rate=0.0, limits=[{**SPENT, "is_task_rate": is_task_rate}])
+    [found] = check_deployment(deployment(vitals))
+    assert found.kind == "late" and found.text.endswith(cause)
+
+
 def test_backlog_in_turns_is_behind_while_another_name_has_the_turn():
     vitals = node({"a": task(usual=2.0, running=0), "b": task(usual=2.0)}, slots=1_000)
     limited = {"a in turns per header tenant": 5_000, "b in turns per header tenant": 10}
@@ -262,11 +303,26 @@ def test_a_point_that_was_recorded_just_now_gives_no_age():
     assert age_of(found, found.queues[0]) == 0
 
 
-def test_the_dashboard_and_the_metrics_apply_the_rules_and_hide_the_line_without_the_token():
+def new_overview():
     supervisor = SimpleNamespace(
         workers=[], worker_names=[], last_report=Report(), last_iteration_at=time.monotonic(), exits=0
     )
-    overview = Overview(supervisor, Totals())
+    return Overview(supervisor, Totals())
+
+
+@pytest.mark.parametrize("later_depth", [20, 140])
+def test_tasks_that_move_between_a_queue_and_a_worker_are_counted_once(later_depth):
+    overview = new_overview()
+    vitals = {"n0": node({"a": task(50)}, limits=[SPENT])}
+    queues = [{"name": "q", "depth": 100, "consumers": 1}]
+    answer = {"nodes": {"n0": {"queues": ["q"], "total": 0}}, "queues": queues, "errors": [], "delayed": 0}
+    overview.fleet.update({**answer, "observed": {"vitals": vitals}})
+    overview.set_backlog({"depths": {"q": later_depth}}, "")
+    assert [row["waiting"] for row in overview.status(True)["limited"]] == [150]
+
+
+def test_the_dashboard_and_the_metrics_apply_the_rules_and_hide_the_line_without_the_token():
+    overview = new_overview()
     overview.set_backlog({"depths": {"q": 20}}, "")
     tasks = {"fetch": hung(), "push": task(running=1, ended_ago=90.0, oldest={"age": 90.0, "line": "shop.py:9"})}
     vitals = {"n0": node(tasks, lambda ago: 20 * (ago < 400), rate=0.0)}

@@ -5,15 +5,17 @@ from __future__ import annotations
 import pytest
 
 from greenworker.base.units import DAY
-from greenworker.control.diagnosis.limited import limited_backlogs, seconds_at_rates
+from greenworker.control.diagnosis.limited import limited_backlogs
 from greenworker.control.diagnosis.model import Deployment
+from greenworker.control.diagnosis.rate_times import seconds_at_rates
 from greenworker.control.diagnosis.wire import read
 from greenworker.control.limit_waits import PastRun, pace_of
 
 
-def node(waiting=0, **wait):
+def node(waiting=0, busy=0, **wait):
     limit = {"name": "limit", "tasks": ["a"], "queue": "q", "holds": True, **wait}
-    return {"queues": {"q": []}, "tasks": {"a": {"waiting": {"q": waiting}}}, "limits": [limit]}
+    tasks = {"a": {"waiting": {"q": waiting}}}
+    return {"slots": 4, "busy": busy, "queues": {"q": []}, "tasks": tasks, "limits": [limit]}
 
 
 def backlogs(*nodes, depth=0, **fields):
@@ -33,6 +35,11 @@ CASES = {
     "in the delay queues": (backlogs(node(10, **RATE, parked=80)), (90, 90)),
     "calls wait in the slots": (backlogs(node(started=9, pace=1), depth=91), (100, 100)),
     "a pause comes on top": (backlogs(node(20, **RATE, pace=0.01, pause=500, pause_reason="quota")), (20, 520)),
+    "one worker's own pause": (backlogs(node(20, **RATE, pause=500), node(20, **RATE)), (40, 20)),
+    "only one worker knows of a shared pause": (
+        backlogs(node(20, **RATE, is_shared=True, pause=500), node(20, **RATE, is_shared=True)),
+        (40, 540),
+    ),
     "nothing has finished": (backlogs(node(20)), (20, None)),
     "it waits for something else": (backlogs(node(20, **RATE, holds=False), depth=100), None),
     "nearly done": (backlogs(node(2, **RATE)), None),
@@ -45,6 +52,15 @@ CASES = {
 def test_tasks_and_seconds(case):
     found, expected = CASES[case]
     assert [(each.waiting, each.seconds) for each in found] == ([expected] if expected else [])
+
+
+@pytest.mark.parametrize(
+    ("busy", "pace", "is_slowed", "is_lower_bound"),
+    [(4, 0.1, True, False), (4, 0.9, False, False), (0, 0.1, False, False), (4, 0.0, False, True)],
+)
+def test_full_slots_are_named_if_they_keep_tasks_below_their_rate(busy, pace, is_slowed, is_lower_bound):
+    [found] = backlogs(node(145, busy, **RATE, pace=pace))
+    assert ("All slots are busy" in found.note, found.is_lower_bound) == (is_slowed, is_lower_bound)
 
 
 def test_a_key_goes_at_its_own_pace_on_all_nodes_and_the_others_are_summed_up():
