@@ -19,6 +19,7 @@ from greenworker.control.diagnosis.vitals import LimitWait
 MIN_SECONDS = 5.0  # a backlog that needs less is not listed
 LONG_HEAD = 10.0  # seconds of running, from which the first task of an ordered key is mentioned
 MAX_LISTED = 100
+COMPARED_POLLS = 3
 SLOWED_BY_SLOTS = "All slots are busy, so they start more slowly than the limit allows"
 
 
@@ -45,6 +46,29 @@ def limited_backlogs(found: Deployment) -> list[LimitedBacklog]:
     backlogs = [each for each in (*_of_names(found), *_of_keys(found)) if _is_notable(each)]
     backlogs.sort(key=lambda each: (each.seconds is not None, -(each.seconds or 0.0)))
     return backlogs[:MAX_LISTED]
+
+
+def without_outliers(polls: Sequence[Sequence[LimitedBacklog]]) -> list[LimitedBacklog]:
+    """Return the backlogs of the last of up to three polls, each with the median of its counts in all three.
+
+    A worker takes a held backlog's messages in bursts, and returns them within a second. The queue and the workers are
+    not asked at the same instant, so now and then a poll misses such a burst or counts it twice.
+    """
+    backlogs = []
+    for backlog in polls[-1]:
+        same = [each for poll in polls for each in poll if _is_same_backlog(each, backlog)]
+        if backlog.part or len(same) != COMPARED_POLLS:  # side queues are counted in one place
+            backlogs.append(backlog)
+            continue
+        _, median, _ = sorted(same, key=lambda each: each.waiting)
+        if median.waiting == backlog.waiting:
+            median = backlog
+        backlogs.append(replace(backlog, waiting=median.waiting, seconds=median.seconds))
+    return backlogs
+
+
+def _is_same_backlog(one: LimitedBacklog, other: LimitedBacklog) -> bool:
+    return (one.limit, one.tasks, one.is_lower_bound) == (other.limit, other.tasks, other.is_lower_bound)
 
 
 def _is_notable(backlog: LimitedBacklog) -> bool:

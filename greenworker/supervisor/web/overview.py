@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import greenworker
 from greenworker.base.records import record
 from greenworker.control.diagnosis.backlogs import age_of
-from greenworker.control.diagnosis.limited import LimitedBacklog, limited_backlogs
+from greenworker.control.diagnosis.limited import COMPARED_POLLS, LimitedBacklog, limited_backlogs, without_outliers
 from greenworker.control.diagnosis.model import LEVELS, Deployment, Queue
 from greenworker.control.diagnosis.processes import MissingNode, SupervisorStatus, check_processes
 from greenworker.control.diagnosis.rules import check_deployment
@@ -49,6 +49,7 @@ SNAPSHOT_INTERVAL = 10.0  # seconds between the snapshots from which recent valu
 POINT_INTERVAL = 5.0  # seconds between two points of the history
 HISTORY = 15 * 60.0  # seconds
 LONG_POINT_INTERVAL, LONG_HISTORY = 60.0, 6 * 3600.0  # the same for the long history
+COMPARED_PERIOD = 60.0  # seconds within which polls of the nodes are compared; an older count would mislead
 MAX_RECORDED_QUEUES = 20  # a point has the depths of the fullest ones
 
 
@@ -196,6 +197,7 @@ class Overview:
         self.backlog_error = ""
         self._backlog_at: float | None = None  # Unix time
         self.fleet = Fleet()
+        self._limited_polls: dict[float, list[LimitedBacklog]] = {}  # by their times, the latest last
         self._evicted: int | None = None  # keys that the broker has evicted so far
         self._evicted_at: float | None = None  # when that number last grew
         self._measured_hosts: set[str] = set()
@@ -318,7 +320,11 @@ class Overview:
         """Go by the depths at the last poll of the nodes. Newer ones lack the tasks that workers have taken since."""
         depths = {name: queue.get("depth") or 0 for name, queue in self.fleet.queues.items()}
         queues = [replace(queue, depth=depths.get(queue.name, queue.depth)) for queue in found.queues]
-        return limited_backlogs(replace(found, queues=queues))
+        polled_at = self.fleet.measured_at or 0.0
+        polls = {at: rows for at, rows in self._limited_polls.items() if 0 < polled_at - at < COMPARED_PERIOD}
+        polls[polled_at] = limited_backlogs(replace(found, queues=queues))
+        self._limited_polls = dict(list(polls.items())[-COMPARED_POLLS:])
+        return without_outliers(list(self._limited_polls.values()))
 
     def missing_nodes(self) -> list[MissingNode]:
         """Return the missing nodes, except this supervisor's processes, about which it knows more."""

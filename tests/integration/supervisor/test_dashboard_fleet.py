@@ -225,6 +225,9 @@ def test_limits_of_another_worker_are_shown_with_their_backlogs(
     for text in *busy["terms"], "1/s, 2/d in each worker", "Retry-After":
         assert text in printed
 
+    vitals = scene.client.control.broadcast("vitals", reply=True, destination=[node("far")], timeout=20)[0][node("far")]
+    assert vitals["tasks"]["limited.spent"]["waits_for"] == "host"  # so they are not reported as hanging
+
     skip_or_fail(request, browser.missing())
     with browser.Browser(scene.folder / "browser") as page:
         page.open(site.url)

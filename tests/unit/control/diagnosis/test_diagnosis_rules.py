@@ -310,13 +310,28 @@ def new_overview():
     return Overview(supervisor, Totals())
 
 
+def poll_backlog(overview, depth, held):
+    vitals = {"n0": node({"a": task(held)}, limits=[SPENT])}
+    queues = [{"name": "q", "depth": depth, "consumers": 1}]
+    answer = {"nodes": {"n0": {"queues": ["q"], "total": 0}}, "queues": queues, "errors": [], "delayed": 0}
+    overview.fleet.update({**answer, "observed": {"vitals": vitals}})
+    overview.set_backlog({"depths": {"q": depth}}, "")
+
+
+@pytest.mark.parametrize(("third", "seconds", "shown"), [(47, 12, 132), (203, 12, 143), (47, 600, 47)])
+def test_one_poll_that_misses_a_burst_or_counts_it_twice_is_not_shown(third, seconds, shown):
+    overview = new_overview()
+    for number, waiting in enumerate([143, 132, third]):
+        poll_backlog(overview, waiting - 4, 4)
+        overview.fleet.measured_at = NOW + number * seconds
+        [row] = overview.status(True)["limited"]
+    assert row["waiting"] == shown
+
+
 @pytest.mark.parametrize("later_depth", [20, 140])
 def test_tasks_that_move_between_a_queue_and_a_worker_are_counted_once(later_depth):
     overview = new_overview()
-    vitals = {"n0": node({"a": task(50)}, limits=[SPENT])}
-    queues = [{"name": "q", "depth": 100, "consumers": 1}]
-    answer = {"nodes": {"n0": {"queues": ["q"], "total": 0}}, "queues": queues, "errors": [], "delayed": 0}
-    overview.fleet.update({**answer, "observed": {"vitals": vitals}})
+    poll_backlog(overview, 100, 50)
     overview.set_backlog({"depths": {"q": later_depth}}, "")
     assert [row["waiting"] for row in overview.status(True)["limited"]] == [150]
 
