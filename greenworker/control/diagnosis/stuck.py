@@ -51,7 +51,7 @@ def check_stuck(found: Deployment) -> Iterator[Finding]:
         stuck = next(filter(None, findings), None)
         if stuck is not None:
             yield stuck
-        for name, task in node.tasks.items():
+        for name in node.tasks:
             if stuck is None or stuck.subject != f"{name} on {node_name}":
                 yield from _check_oldest(found, node_name, name)
 
