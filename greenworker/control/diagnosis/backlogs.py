@@ -147,7 +147,7 @@ def _check_parked(found: Deployment, queue: str) -> Iterator[Finding]:
             continue
         drain = max(delay, _parked_drain_time(found, queue, {name: count}))
         if count >= MIN_BACKLOG and drain > LONG_DRAIN:
-            cause, fix = _describe_parked_bottleneck(found, queue, name, limits, delay, drain)
+            cause, fix = _describe_parked_bottleneck(found, queue, name, limits, delay=delay, drain=drain)
             text = f"{count:,} task(s) of {name} need about {span(drain)}{cause}"
             yield Finding(WARNING, "backlog", text, f"{fix}; {BY_KEY}", "behind", f"{name} in {queue}")
     drain = _parked_drain_time(found, queue, in_turns)
@@ -158,7 +158,7 @@ def _check_parked(found: Deployment, queue: str) -> Iterator[Finding]:
 
 
 def _describe_parked_bottleneck(
-    found: Deployment, queue: str, name: str, limits: Counter[str], delay: float, drain: float
+    found: Deployment, queue: str, name: str, limits: Counter[str], *, delay: float, drain: float
 ) -> tuple[str, str]:
     """Like ``_describe_bottleneck``. The tasks need ``drain`` seconds, and a rate per key accounts for ``delay``.
 

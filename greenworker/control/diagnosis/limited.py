@@ -68,7 +68,8 @@ def without_outliers(polls: Sequence[Sequence[LimitedBacklog]]) -> list[LimitedB
 
 
 def _is_same_backlog(one: LimitedBacklog, other: LimitedBacklog) -> bool:
-    return (one.limit, one.tasks, one.is_lower_bound) == (other.limit, other.tasks, other.is_lower_bound)
+    is_in_same_state = one.is_lower_bound == other.is_lower_bound and bool(one.note) == bool(other.note)
+    return one.limit == other.limit and one.tasks == other.tasks and is_in_same_state
 
 
 def _is_notable(backlog: LimitedBacklog) -> bool:
