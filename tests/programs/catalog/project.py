@@ -20,7 +20,7 @@ django.setup()
 OTHERS = ["requests", "multiprocessing.managers", "multiprocessing.synchronize", "billiard.synchronize"]
 OTHERS += ["billiard.connection"]
 for module in [row.module for row in INTEGRATIONS.values()] + OTHERS:
-    if module == "geventhttpclient" and "eventlet" in sys.modules:
+    if module.startswith("geventhttpclient") and "eventlet" in sys.modules:
         continue  # it loads gevent, which would copy eventlet's patches
     if importlib.util.find_spec(module.partition(".")[0]):
         importlib.import_module(module)
