@@ -136,6 +136,8 @@ def _check_arguments(app: Client, name: str, args: Sequence[Any] | None, kwargs:
     task = app.tasks.find(name)
     if task is None:
         return
+    if not isinstance(args, (tuple, list)) and args is not None:
+        return  # building the message has a better error for that
     try:
         task.check_arguments(args, kwargs)
     except TypeError:

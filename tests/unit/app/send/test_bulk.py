@@ -136,6 +136,8 @@ def test_arguments_are_checked_as_for_a_single_call(project: Project) -> None:
     ):
         with pytest.raises(TypeError, match=r"task shop\.add: .*argument"):
             send()
+    with pytest.raises(TypeError, match="args must be"):
+        add.bulk([1, 2])
     assert project.publisher.sent == []
     assert len(project.app.bulk([("shop.add", (1, 2, 3))])) == 1  # a name is not checked, as in send_task
 
