@@ -55,7 +55,17 @@ class CoroutineCall(CoroutineWrapper):
     ``on_end`` is called once ``outcome`` is available. With thread slots, both happen in the loop's thread.
     """
 
-    __slots__ = ("_error", "_has_ended", "_is_cleaning_up", "_on_end", "_pending", "_result", "context", "task")
+    __slots__ = (
+        "_after_group",
+        "_error",
+        "_has_ended",
+        "_is_cleaning_up",
+        "_on_end",
+        "_pending",
+        "_result",
+        "context",
+        "task",
+    )
 
     def __init__(self, body: Coroutine[Any, Any, Any], around: Around | None, on_end: Callable[[], object]) -> None:
         super().__init__(body if around is None else around(body, self._clean_up))
@@ -63,6 +73,7 @@ class CoroutineCall(CoroutineWrapper):
         self._is_cleaning_up = False
         self._on_end = on_end
         self._pending: Exception | None = None
+        self._after_group: Exception | None = None  # to be raised once the tasks of a TaskGroup have ended
         self._result: Any = None
         self._error: BaseException | None = None
         self._has_ended = False
@@ -94,17 +105,24 @@ class CoroutineCall(CoroutineWrapper):
 
     def send(self, value: Any) -> Any:
         try:
+            if self._after_group is not None:
+                interruption, self._after_group = self._after_group, None
+                return self._body.throw(interruption)
             return self._body.send(value)
         except BaseException as exc:
             self._end(exc)
 
     def throw(self, exc: Any, *rest: Any) -> Any:
         pending, self._pending = self._pending, None
+        self._after_group = None
         if pending is not None:
             assert self.task is not None
             self.task.uncancel()  # otherwise asyncio.timeout and TaskGroup would still see a cancellation
-            _abort_awaited_group(self._body)
-            exc = pending
+            if _waits_for_task_group(self._body):
+                # Any exception but the cancellation would leave its tasks running. So let it stop them first.
+                self._after_group = pending
+            else:
+                exc = pending
         try:
             return self._body.throw(exc)
         except BaseException as raised:
@@ -128,17 +146,14 @@ class CoroutineCall(CoroutineWrapper):
         raise StopIteration
 
 
-def _abort_awaited_group(coroutine: Any) -> None:
-    """Cancel the tasks of the TaskGroup at whose end ``coroutine`` waits, if there is one.
-
-    There a group expects only a cancellation. With any other exception, it would leave its tasks running.
-    """
+def _waits_for_task_group(coroutine: Any) -> bool:
+    """Return whether ``coroutine`` is at the end of a TaskGroup that still has running tasks."""
     while hasattr(coroutine, "cr_await"):
         frame = coroutine.cr_frame
         if frame is not None and frame.f_code is asyncio.TaskGroup.__aexit__.__code__:
-            get_local(frame, "self")._abort()
-            return
+            return bool(get_local(frame, "self")._tasks)
         coroutine = coroutine.cr_await
+    return False
 
 
 _STEP_CODES = frozenset({CoroutineCall.send.__code__, CoroutineCall.throw.__code__})

@@ -348,7 +348,7 @@ ROWS = (
         },
         private_names={
             "asyncio": "_enter_task _leave_task _get_running_loop _set_running_loop",
-            "asyncio:TaskGroup": "_abort",
+            "asyncio:TaskGroup()": "_tasks",
             "asyncio:SelectorEventLoop": (
                 "_asyncgen_finalizer_hook _asyncgen_firstiter_hook _check_closed _check_running _check_thread "
                 "_close_self_pipe _make_self_pipe _write_to_self"

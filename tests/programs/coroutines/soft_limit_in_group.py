@@ -13,6 +13,7 @@ async def part(name):
     try:
         await never.wait()
     except asyncio.CancelledError:
+        await asyncio.sleep(0.01)  # its cleanup
         cancelled.append(name)
         raise
 
@@ -28,12 +29,12 @@ async def task():
         async with asyncio.timeout(60):
             await wait_at_end_of_group()
     except SoftTimeLimitExceeded:
-        return "caught"
+        await asyncio.sleep(0)
+        return sorted(cancelled)
 
 
 pool, [run], outcome = in_pool(task)
 wait_until(lambda: len(begun) == 2)
 assert run.throw(SoftTimeLimitExceeded(3))
 assert pool.join(5)
-assert outcome[0] == "caught", outcome
-wait_until(lambda: sorted(cancelled) == ["first", "second"], 5)
+assert outcome[0] == ["first", "second"], outcome

@@ -55,7 +55,7 @@ def test_soft_limit_is_raised_at_await_and_can_be_caught(pool: str) -> None:
 
 
 @green_pools
-def test_soft_limit_at_the_end_of_a_task_group_cancels_its_tasks(pool: str) -> None:
+def test_soft_limit_at_the_end_of_a_task_group_cancels_its_tasks_and_waits_for_them(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/soft_limit_in_group"))
 
 
