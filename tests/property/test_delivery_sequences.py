@@ -183,7 +183,7 @@ class Sequence:
         self.succeeded: Counter[str] = Counter()
         self.outcomes: list[Outcome] = OUTCOMES
         self.side_queues = make_side_queues(
-            self.bench.settler,
+            self.bench.settler.moves,
             self.timer,
             self.clock,
             self.calls.append,

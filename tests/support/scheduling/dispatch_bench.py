@@ -105,11 +105,11 @@ class IdleMover:
         pass
 
 
-def make_side_queues(settler: Any, timer: Any, clock: Any, call_soon: Any, *, consumer: Any = None, **others: Any):
+def make_side_queues(moves: Any, timer: Any, clock: Any, call_soon: Any, *, consumer: Any = None, **others: Any):
     """Return the side queues of a worker that consumes ``celery``. ``others`` override the remaining arguments."""
     defaults = {"settings": Settings(), "queues": {"celery": QueueSpec("celery")}, "mover": IdleMover(), "ledger": None}
     return SideQueues(
-        moves=settler, consumer=lambda: consumer, timer=timer, clock=clock, call_soon=call_soon, **defaults | others
+        moves=moves, consumer=lambda: consumer, timer=timer, clock=clock, call_soon=call_soon, **defaults | others
     )
 
 
