@@ -4,30 +4,30 @@ To detect cycles, Python 3.15 keeps a set of the lazy imports that each native t
 while it loads, other greenlets would find the import there, and raise ImportCycleError. So each greenlet takes its
 entries along when it is switched out, and the others wait for the module's lock, as for any import.
 
-Tracing the switches costs a task that switches often 3 % of its time. So a worker that is to behave as Celery's pool
-does it only while modules load. That misses only a module's ``__getattr__`` that waits, which fails in that pool too.
+Tracing the switches costs a task that switches often 5 % of its time. So it is done only while a lazy import can wait:
+while a module loads, and for good once a module's ``__getattr__`` has to resolve one.
 """
 
 from __future__ import annotations
 
 import builtins
 import gc
+import inspect
 import sys
 import threading
 from typing import Any
 
-from greenworker.base.named_pool import AS_IN_CELERY
 from greenworker.green.hub_process import HUB_PROCESS
 from greenworker.green.switches import switches
+
+_MISSING = object()
 
 
 def separate_lazy_imports() -> None:
     """Call once in the hub's thread. Do nothing if Python has no such set."""
     resolving = _find_resolving()
     if resolving is not None:
-        separator = Separator(resolving)
-        separator.trace()
-        AS_IN_CELERY.when_set(lambda: sys.meta_path.insert(0, separator))
+        Separator(resolving).trace()
 
 
 class Separator:
@@ -37,6 +37,7 @@ class Separator:
         self._resolving = resolving
         self._saved: dict[Any, set[object]] = {}
         self._is_tracing = False
+        self._traces_for_good = False
         # Of the modules that are loading. If there is no such table, some always seem to be.
         self._module_locks = getattr(sys.modules["_frozen_importlib"], "_module_locks", True)
 
@@ -54,9 +55,30 @@ class Separator:
             self._resolving.clear()
         if self._saved:
             self._resolving.update(self._saved.pop(entered, ()))
-        elif AS_IN_CELERY.is_set and not self._module_locks:
-            self._is_tracing = False
-            switches.remove(self._on_switch)
+        elif not self._module_locks and not self._traces_for_good:
+            self._after_loading()
+
+    def _after_loading(self) -> None:
+        if _needs_module_getattr():
+            self._traces_for_good = True
+            return
+        # Go in front of any finder that those modules have added, or it could load the next module unnoticed.
+        others = [finder for finder in sys.meta_path if finder is not self]
+        sys.meta_path[:] = [self, *others]  # type: ignore[list-item]  # importlib needs only find_spec
+        self._is_tracing = False
+        switches.remove(self._on_switch)
+
+
+def _needs_module_getattr() -> bool:
+    """Return whether a ``lazy from module import name`` that has not been used yet will call ``module.__getattr__``."""
+    for pending in tuple(getattr(sys, "lazy_modules", ())):
+        module_name, _, name = pending.rpartition(".")
+        module = sys.modules.get(module_name)
+        # A plain getattr would run the project's code.
+        has_getattr = inspect.getattr_static(module, "__getattr__", _MISSING) is not _MISSING
+        if has_getattr and inspect.getattr_static(module, name, _MISSING) is _MISSING:
+            return True
+    return False
 
 
 def _find_resolving() -> set[object] | None:

@@ -26,8 +26,10 @@ class Switches:
     def add(self, listener: Listener) -> None:
         """Call ``listener`` from now on."""
         self._listeners = (*self._listeners, listener)
-        # If another trace function has been installed on top of ours, it may not call ours. So install a new one.
-        if self._trace is None or gettrace() is not self._trace:
+        present = gettrace()
+        if self._trace is not None and present is self._previous:
+            settrace(self._trace)  # making a new one for each wait of an asyncio loop would cost a tenth of a task
+        elif self._trace is None or present is not self._trace:  # another one on top of ours may not call ours
             self._install()
 
     def remove(self, listener: Listener) -> None:
@@ -39,7 +41,6 @@ class Switches:
             self._listeners = tuple([each for each in listeners if each != listener])
         if not self._listeners and self._trace is not None and gettrace() is self._trace:
             settrace(self._previous)
-            self._trace = None
 
     def _install(self) -> None:
         """Put a trace function in front of the present one, which it calls after the listeners."""

@@ -18,6 +18,8 @@ FILES = {
     "slow_package/part.py": SLOW,
     "unused.py": "import traceback\nprint('The unused module was imported', *traceback.format_stack(), flush=True)\n",
     "circle.py": f"{SLOW}lazy from shop import endless\n",
+    "remote_settings.py": load_program("lazy_imports/remote_settings"),
+    "discounts.py": load_program("lazy_imports/discounts"),
 }
 
 
@@ -26,13 +28,14 @@ def shop(open_module_scene, request):
     scene = open_module_scene("redis", results="redis")
     (scene.folder / "slow_package").mkdir()
     environ = {"BROKER": scene.url, "BACKEND": scene.results_url}
-    ini = {"worker": {"concurrency": 20}, "task green.*": {"isolation": "green"}}
+    ini = {"worker": {"concurrency": 20, "time_breakdown": "no"}, "task green.*": {"isolation": "green"}}
     with Worker(scene.folder, app="shop", ini=ini, files=FILES, environ=environ, arguments=request.param) as worker:
         yield scene.celery, worker
 
 
 def test_tasks_wait_for_a_module_that_another_is_loading(shop):
     celery, _ = shop
+    assert not celery.send_task("green.is_traced").get(60)  # otherwise every task pays, at each switch
     results = [celery.send_task("green.price") for _ in range(20)]
     assert [each.get(60, propagate=False) for each in results] == [4] * 20
 
@@ -40,6 +43,12 @@ def test_tasks_wait_for_a_module_that_another_is_loading(shop):
 def test_a_real_cycle_is_still_an_error(shop):
     celery, _ = shop
     assert isinstance(celery.send_task("green.circle").get(60, propagate=False), ImportError)
+
+
+def test_tasks_share_a_name_whose_module_has_to_fetch_it(shop):
+    celery, _ = shop
+    results = [celery.send_task("green.discount") for _ in range(20)]
+    assert [each.get(60, propagate=False) for each in results] == [3] * 20
 
 
 def test_the_worker_imports_nothing_that_tasks_have_not_used(shop):

@@ -3,7 +3,9 @@
 __lazy_modules__ = ["circle", "slow", "slow_package.part", "unused"]
 
 import os
+import time
 
+import greenlet
 import slow
 import unused
 from celery import Celery
@@ -27,3 +29,16 @@ app.task(name="child.price")(price)
 @app.task(name="green.circle")
 def circle():
     return endless
+
+
+@app.task(name="green.discount")
+def discount():
+    import discounts
+
+    return discounts.discount()
+
+
+@app.task(name="green.is_traced")
+def is_traced():
+    time.sleep(0.01)  # the worker notices at a switch that no module is loading
+    return greenlet.gettrace() is not None
