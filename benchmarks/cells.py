@@ -67,6 +67,7 @@ POSTGRESQL_PEERS = {"pgqueuer": 1.0, "procrastinate": 0.1, "django-tasks-db": 0.
 STREAMING = "greenworker (streams)"
 STREAMING_GEVENT, STREAMING_THREADS = "celery (streams, gevent)", "celery (streams, threads)"
 ASYNC_DEF = "greenworker (async def)"
+ASYNC_FLOOR = "a bare loop with green threads"
 TRACED = "greenworker (traced)"
 MANY_TASKS = "greenworker (200 names)"
 CELERYS = ("celery", "celery (shared backend)")
@@ -217,10 +218,14 @@ def streams_cell(title: str, task: str, others: Sequence[str], most: float) -> C
     )
 
 
-def coroutines_cell(broker: str, peer: str, *goals: Goal, note: str = "") -> Cell:
+def coroutines_cell(broker: str, others: Sequence[str], *goals: Goal, note: str = "") -> Cell:
     title = f"`async def` tasks on {broker}: empty ones, and {coroutines.AT_ONCE:,} at once that sleep for 1 s"
     measure = partial(coroutines.costs, broker=BROKERS[broker])
-    return Cell(title, measure, (ASYNC_DEF, "greenworker (def)", peer), goals, shown=coroutines.UNITS, note=note)
+    return Cell(title, measure, (ASYNC_DEF, "greenworker (def)", *others), goals, shown=coroutines.UNITS, note=note)
+
+
+def against_ardiq(text: str, figure: str, most: float) -> Goal:
+    return Goal(text, ratio(ASYNC_DEF, "ardiq", figure), most=most, bound=ratio(ASYNC_FLOOR, "ardiq", figure))
 
 
 def beats(other: str, name: str, least: float, floor: str) -> tuple[Goal, Goal]:
@@ -795,13 +800,13 @@ CELLS = {
     ),
     "async-redis": coroutines_cell(
         "Redis",
-        "ardiq",
-        Goal("times ArdiQ's CPU time, empty", ratio(ASYNC_DEF, "ardiq", coroutines.EMPTY_CPU), most=0.5),
-        Goal("times its CPU time, sleeping", ratio(ASYNC_DEF, "ardiq", coroutines.SLEEPER_CPU), most=0.7),
-        Goal("times its peak memory", ratio(ASYNC_DEF, "ardiq", coroutines.PEAK), most=1.5),
+        ("ardiq", ASYNC_FLOOR),
+        against_ardiq("times ArdiQ's CPU time, empty", coroutines.EMPTY_CPU, 0.5),
+        against_ardiq("times its CPU time, sleeping", coroutines.SLEEPER_CPU, 0.7),
+        against_ardiq("times its peak memory", coroutines.PEAK, 1.5),
         Goal(coroutines.AT_FIRST_TASK, read(ASYNC_DEF, coroutines.AT_FIRST_TASK), most=60),
     ),
-    "async-rabbitmq": coroutines_cell("RabbitMQ", "repid", note="Repid needs RabbitMQ 4."),
+    "async-rabbitmq": coroutines_cell("RabbitMQ", ("repid",), note="Repid needs RabbitMQ 4."),
     "streams-requests": streams_cell("requests", "stream_requests", (STREAMING_GEVENT, STREAMING_THREADS), 1.0),
     "streams-run": streams_cell("`asyncio.run` and httpx", "stream_asyncio_run", (STREAMING_THREADS,), 1.0),
     "streams-async": streams_cell("`async def` and httpx", "stream_async", ("arq", "taskiq"), 1.1),

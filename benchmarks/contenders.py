@@ -379,6 +379,13 @@ CONTENDERS = {
         tasks=100_000,
         package="redis",
     ),
+    "a bare loop with green threads": Contender(
+        environment="greenworker-lean",
+        command=f"{GREEN} benchmarks.apps.async_floor",
+        takes_celerys=True,
+        tasks=60_000,
+        package="gevent",
+    ),
     "bare greenlets": Contender(
         environment="greenworker", command=f"{GREEN} benchmarks.apps.greenlets", takes_celerys=True, package="gevent"
     ),

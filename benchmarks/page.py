@@ -130,7 +130,9 @@ COROUTINES = """
 ArdiQ is a queue for asyncio with a core in Rust. Each worker has one core, and stores no results.
 
 An `async def` task costs greenworker more than a plain one, and far more memory than it costs ArdiQ. Each has a green
-thread beside its asyncio task, which is why a blocking call in a coroutine holds up only its own task.
+thread beside its asyncio task, which is why a blocking call in a coroutine holds up only its own task. The bare
+loop shows the least that this design can cost: it loads the same libraries and takes the same messages, but checks
+nothing, and has no time limits, retries, logging or remote control.
 
 {table}
 """

@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import json
 import time
+from typing import Any
 
 import gevent
 import redis
@@ -28,20 +29,39 @@ return taken
 """
 
 client = redis.Redis.from_url(BROKER)
-take = client.register_script(TAKE)
-finished: list[str] = []
+script = client.register_script(TAKE)
 
 
-def run(tag: str, body: object) -> None:
-    finished.append(tag)
-    tally.end()
+def take() -> list[dict[str, Any]]:
+    taken = script(keys=[QUEUE, UNACKED, UNACKED_INDEX], args=[BATCH, time.time()])
+    return [json.loads(raw) for raw in taken]
 
 
-while True:
-    for raw in take(keys=[QUEUE, UNACKED, UNACKED_INDEX], args=[BATCH, time.time()]):
-        message = json.loads(raw)
-        gevent.spawn(run, message["properties"]["delivery_tag"], json.loads(base64.b64decode(message["body"])))
-    gevent.sleep(0)
+def arguments_of(message: dict[str, Any]) -> Any:
+    arguments, _, _ = json.loads(base64.b64decode(message["body"]))
+    return arguments
+
+
+def settle(finished: list[str]) -> None:
+    """Settle the messages with these tags, and empty the list."""
     if finished:
         client.pipeline(transaction=False).zrem(UNACKED_INDEX, *finished).hdel(UNACKED, *finished).execute()
         finished.clear()
+
+
+def main() -> None:
+    finished: list[str] = []
+
+    def run(tag: str, arguments: object) -> None:
+        finished.append(tag)
+        tally.end()
+
+    while True:
+        for message in take():
+            gevent.spawn(run, message["properties"]["delivery_tag"], arguments_of(message))
+        gevent.sleep(0)
+        settle(finished)
+
+
+if __name__ == "__main__":
+    main()
