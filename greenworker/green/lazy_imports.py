@@ -64,7 +64,7 @@ class Separator:
             return
         # Go in front of any finder that those modules have added, or it could load the next module unnoticed.
         others = [finder for finder in sys.meta_path if finder is not self]
-        sys.meta_path[:] = [self, *others]  # type: ignore[list-item]  # importlib needs only find_spec
+        sys.meta_path[:] = [self, *others]
         self._is_tracing = False
         switches.remove(self._on_switch)
 

@@ -7,7 +7,6 @@ import greenlet
 from tests.programs.event_loops.common import files, side_by_side
 from tests.support.polling import wait_until
 
-trace_before = greenlet.gettrace()
 inside, go_on = [], threading.Event()
 
 
@@ -46,4 +45,4 @@ looker.start()
 side_by_side(100, lambda n: asyncio.run(body(n)))
 assert not seen and files() <= before + 5, (seen, before, files())
 time.sleep(0.001)
-assert greenlet.gettrace() is trace_before  # switches cost nobody anything any more
+assert greenlet.gettrace() is None  # switches cost nobody anything any more
