@@ -147,11 +147,11 @@ class CoroutineCall(CoroutineWrapper):
 
 
 def _waits_for_task_group(coroutine: Any) -> bool:
-    """Return whether ``coroutine`` is at the end of a TaskGroup that still has running tasks."""
+    """Return whether ``coroutine`` is at the end of a TaskGroup, asyncio's or anyio's, that still has running tasks."""
     while hasattr(coroutine, "cr_await"):
         frame = coroutine.cr_frame
-        if frame is not None and frame.f_code is asyncio.TaskGroup.__aexit__.__code__:
-            return bool(get_local(frame, "self")._tasks)
+        if frame is not None and frame.f_code.co_qualname == "TaskGroup.__aexit__":
+            return bool(getattr(get_local(frame, "self"), "_tasks", None))
         coroutine = coroutine.cr_await
     return False
 

@@ -80,7 +80,7 @@ ROWS = (
         change="Each task has its own 40 threads for `anyio.to_thread`, and each thread its own locals.",
         reason="anyio has 40 threads for each event loop, however many tasks share it, and eventlet imports it early.",
         loss="Tasks that share an event loop run only 40 such calls at once: raise the limiter's total_tokens",
-        code="integrations/anyio.py",
+        code="integrations/anyio.py execution/asyncio_loop.py",
         tested=Versions("anyio", "4.0", "4.17"),
         patches={"anyio._backends._asyncio:AsyncIOBackend": "current_default_thread_limiter"},
         private_names={
@@ -88,6 +88,7 @@ ROWS = (
             "anyio._backends._asyncio:AsyncIOBackend": "current_default_thread_limiter",
         },
         optional_names={"anyio._core._eventloop": "threadlocals"},
+        unchecked_names={"anyio._backends._asyncio:TaskGroup()": "_tasks"},
     ),
     Row(
         name="channels_redis",

@@ -1,4 +1,7 @@
 import asyncio
+from functools import partial
+
+import anyio
 
 from greenworker.errors import SoftTimeLimitExceeded
 from tests.programs.coroutines.common import in_pool, never
@@ -13,18 +16,25 @@ async def part(name):
     try:
         await never.wait()
     except asyncio.CancelledError:
-        await asyncio.sleep(0.01)  # its cleanup
+        with anyio.CancelScope(shield=True):  # anyio would cancel each further wait
+            await asyncio.sleep(0.01)  # its cleanup
         cancelled.append(name)
         raise
 
 
-async def wait_at_end_of_group():
+async def asyncio_group():
     async with asyncio.TaskGroup() as group:
         group.create_task(part("first"))
         group.create_task(part("second"))
 
 
-async def task():
+async def anyio_group():
+    async with anyio.create_task_group() as group:
+        group.start_soon(part, "first")
+        group.start_soon(part, "second")
+
+
+async def task(wait_at_end_of_group):
     try:
         async with asyncio.timeout(60):
             await wait_at_end_of_group()
@@ -33,8 +43,11 @@ async def task():
         return sorted(cancelled)
 
 
-pool, [run], outcome = in_pool(task)
-wait_until(lambda: len(begun) == 2)
-assert run.throw(SoftTimeLimitExceeded(3))
-assert pool.join(5)
-assert outcome[0] == ["first", "second"], outcome
+for kind in asyncio_group, anyio_group:
+    begun.clear()
+    cancelled.clear()
+    pool, [run], outcome = in_pool(partial(task, kind))
+    wait_until(lambda: len(begun) == 2)
+    assert run.throw(SoftTimeLimitExceeded(3))
+    assert pool.join(5)
+    assert outcome[0] == ["first", "second"], (kind, outcome)
