@@ -88,7 +88,7 @@ def read_arguments() -> argparse.Namespace:
         help="how often each contender is measured; once in some cells, except for --report (default: 5)",
     )
     parser.add_argument(
-        "--report", action="store_true", help="keep the figures, and write docs/explanation/performance.md anew"
+        "--report", action="store_true", help="keep the figures, and rewrite docs/explanation/performance.md"
     )
     parser.add_argument("--check", action="store_true", help="what CI does: fail if greenworker has become slow")
     parser.add_argument(

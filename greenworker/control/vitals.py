@@ -156,7 +156,7 @@ class Vitals:
         return ended + Counter(request.delivery.queue for request in self._node.ledger.at(Stage.RUNNING))
 
     def _add_depths(self, point: Sample, before: Sample) -> None:
-        """While the broker does not answer, keep the last backlog. An empty one would begin a queue's age anew."""
+        """While the broker does not answer, keep the last backlog. An empty one would reset a queue's age."""
         try:
             queues = self._queues()
             depths = self._depths(queues) or {name: before.backlog[name] - point.backlog[name] for name in queues}

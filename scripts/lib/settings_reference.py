@@ -49,7 +49,7 @@ Where a description ends with *Celery* and a setting, a Celery project's value o
 
 ## The ten that most users need
 
-{most_needed}
+{common_settings}
 
 The others follow by purpose: {contents}.
 """
@@ -118,7 +118,7 @@ class _Purpose:
     sections: tuple[str, ...] = ()
 
 
-_MOST_NEEDED = """[worker] app queues [broker] url [results] url [worker] concurrency [task] isolation
+_COMMON_SETTINGS = """[worker] app queues [broker] url [results] url [worker] concurrency [task] isolation
     [worker] children processes [task] acks_late time_limit"""
 _PURPOSES = (
     _Purpose(
@@ -208,7 +208,7 @@ def page_text() -> str:
     """Return docs/reference/settings.md. Raise ValueError unless each setting has exactly one place there."""
     _check_places()
     links = [f"[{each.title}](#{each.title.lower().replace(' ', '-')})" for each in _PURPOSES]
-    parts = [_PAGE_HEAD.format(most_needed=_settings_table(_MOST_NEEDED), contents=", ".join(links))]
+    parts = [_PAGE_HEAD.format(common_settings=_settings_table(_COMMON_SETTINGS), contents=", ".join(links))]
     for purpose in _PURPOSES:
         parts.append(f"## {purpose.title}\n\n{_settings_table(purpose.described)}\n")
         if purpose.rare:
@@ -220,14 +220,14 @@ def page_text() -> str:
 
 
 def _check_places() -> None:
-    listed = _names(_MOST_NEEDED)
+    listed = _names(_COMMON_SETTINGS)
     for purpose in _PURPOSES:
         listed += [*_names(purpose.described), *_names(purpose.rare), *purpose.sections]
     existing = [row.name for row in table.ROWS] + [section.title for section in table.NAMED_SECTIONS]
     misplaced = sorted(name for name in {*listed, *existing} if listed.count(name) != existing.count(name))
     if misplaced:
         raise ValueError(
-            "expected each setting once in _MOST_NEEDED or _PURPOSES of scripts/lib/settings_reference.py, "
+            "expected each setting once in _COMMON_SETTINGS or _PURPOSES of scripts/lib/settings_reference.py, "
             f"but these are missing, repeated or unknown: {', '.join(misplaced)}"
         )
 

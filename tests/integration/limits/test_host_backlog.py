@@ -50,7 +50,7 @@ class Site(NamedTuple):
         starts = self.thirty.counts.starts[tag]
         return (240 * 2 / 30) / (starts[270] - starts[30])
 
-    def most_in_slots(self, tag: str) -> int:
+    def max_in_slots(self, tag: str) -> int:
         return max(self.in_slots(tag))
 
 
@@ -102,8 +102,8 @@ def test_no_task_reaches_its_soft_limit_and_the_host_stays_busy(site: Site, tag:
     passed = 300 - len(site.lines(tag, "start"))
     late = sum(line["is_late"] for line in site.wait_for(300, tag, "end"))
     use = site.use_of_thirty(tag)
-    print(f"{late} late, {site.most_in_slots(tag)} in slots, {use:.3f} of the limit, {passed} were passed")
-    assert site.most_in_slots(tag) <= 90, "a fourth round of calls would end after the soft limit"
+    print(f"{late} late, {site.max_in_slots(tag)} in slots, {use:.3f} of the limit, {passed} were passed")
+    assert site.max_in_slots(tag) <= 90, "a fourth round of calls would end after the soft limit"
     assert site.thirty.counts.peaks[tag] == 30
     assert passed > 100
     speed.at_most(late, 0, "tasks that reach their soft limit")  # the third round has only a second to spare
@@ -114,32 +114,32 @@ def test_tasks_that_prepare_their_call_never_fill_the_slots(site: Site, tag: str
     site.scene.send("prepared", tag, f"{site.thirty.url}/{tag}/slow/2", 0.3, count=300)
     site.wait_for(300, tag, "end")
     use = site.use_of_thirty(tag)
-    print(f"{site.most_in_slots(tag)} in slots, {use:.3f} of the limit")
-    assert site.most_in_slots(tag) <= 75
+    print(f"{site.max_in_slots(tag)} in slots, {use:.3f} of the limit")
+    assert site.max_in_slots(tag) <= 75
     speed.at_least(use, 0.9, "share of the host's limit that is used")
 
 
 def test_the_many_calls_of_a_task_count_as_one_that_gets_through(site: Site, tag: str) -> None:
     site.scene.send("several", tag, f"{site.two.url}/{tag}/slow/0.1", 0.2, 5, count=40)
     site.wait_for(40, tag, "end")
-    print(f"{site.most_in_slots(tag)} in slots")
-    assert site.most_in_slots(tag) < 20
+    print(f"{site.max_in_slots(tag)} in slots")
+    assert site.max_in_slots(tag) < 20
 
 
 def test_backlog_for_a_host_that_answers_fast_does_not_fill_the_slots(site: Site, tag: str) -> None:
     site.scene.send("webhook", tag, f"{site.two.url}/{tag}/slow/0.02", count=300)
     site.wait_for(300, tag, "end")
     starts = site.two.counts.starts[tag]
-    print(f"{starts[-1] - starts[0]:.2f} s, {site.most_in_slots(tag)} in slots")
-    assert site.most_in_slots(tag) < 100
+    print(f"{starts[-1] - starts[0]:.2f} s, {site.max_in_slots(tag)} in slots")
+    assert site.max_in_slots(tag) < 100
 
 
 def test_five_seconds_of_a_rate_wait_in_the_slots(site: Site, tag: str) -> None:
     site.scene.send("patient", tag, f"{site.paced.url}/{tag}/slow/0", count=70)
     site.wait_for(70, tag, "end")
     starts = site.paced.counts.starts[tag]
-    print(f"{starts[-1] - starts[0]:.2f} s, {site.most_in_slots(tag)} in slots")
-    assert 20 < site.most_in_slots(tag) < 40
+    print(f"{starts[-1] - starts[0]:.2f} s, {site.max_in_slots(tag)} in slots")
+    assert 20 < site.max_in_slots(tag) < 40
     speed.at_most(starts[-1] - starts[0], 69 / 5 / 0.9, "seconds for 70 calls")
 
 
@@ -183,7 +183,7 @@ def test_backlog_waits_unstarted_while_a_quota_is_used_up(site: Site, tag: str) 
 def test_section_with_a_wildcard_holds_no_task(site: Site, tag: str) -> None:
     site.scene.send("patient", tag, f"{site.any.url}/{tag}/slow/0.2", count=40)
     site.wait_for(40, tag, "end")
-    assert site.most_in_slots(tag) > 25
+    assert site.max_in_slots(tag) > 25
 
 
 def test_parent_with_an_open_call_gets_its_held_subtask(site: Site, tag: str) -> None:
@@ -202,7 +202,7 @@ def test_two_workers_divide_the_calls_that_may_wait(site: Site, tag: str) -> Non
         site.wait_for(300, tag, "end")
     use = site.use_of_thirty(tag)
     later = max(site.in_slots(tag)[250:])
-    print(f"{later} in slots, {site.most_in_slots(tag)} at most, {use:.3f} of the limit")
+    print(f"{later} in slots, {site.max_in_slots(tag)} at most, {use:.3f} of the limit")
     assert later < 85, "with 30 waiting calls in each worker, there would be 92"
     speed.at_least(use, 0.9, "share of the host's limit that is used")
 

@@ -32,7 +32,7 @@ class Simulation:
         self.events = []
         self.numbers = itertools.count()
         self.line = deque()
-        self.longest_line = 0
+        self.max_waiting = 0
         self.in_calls = 0
 
     def run(self, count, load, call, share_calling=1.0):
@@ -63,7 +63,7 @@ class Simulation:
             self.waits.append(self.now - asked_at)
             self.turns.append(self.now)
             self.after(call, self.end_call, call)
-        self.longest_line = max(self.longest_line, len(self.line))
+        self.max_waiting = max(self.max_waiting, len(self.line))
         self.calls.notify()
 
     def after(self, seconds, step, call):
@@ -106,7 +106,7 @@ def test_no_more_calls_wait_than_it_takes_to_keep_the_host_busy():
 
 @pytest.mark.parametrize(("sharers", "share"), [(1, 30), (2, 15), (3, 10)])
 def test_processes_that_share_a_limit_divide_the_calls_that_may_wait(sharers, share):
-    assert share <= Simulation(30, sharers=sharers).run(300, 0, 20).longest_line <= share + 2
+    assert share <= Simulation(30, sharers=sharers).run(300, 0, 20).max_waiting <= share + 2
 
 
 def test_a_backlog_after_a_quiet_time_starts_as_slowly():
