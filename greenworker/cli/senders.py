@@ -12,6 +12,7 @@ import stat
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from greenworker.base.records import record
@@ -98,6 +99,14 @@ def check_senders(
         yield Finding(WARNING, DOTENV_CHECK, f"Neither the service nor the project's import reads {dotenv}", fix)
 
 
+def without_trial(finding: Finding) -> Finding:
+    """Add to an "ok" of ``check_senders`` what it leaves open, if no test task follows."""
+    if (finding.check, finding.level) != (CHECK, OK):
+        return finding
+    unchecked = "Key prefixes, signatures and serializers were not checked: greenworker service install does that"
+    return replace(finding, text=f"{finding.text}. {unchecked}")
+
+
 def _check_group(settings: Settings) -> Iterator[Finding]:
     """The senders in ``file_group`` load the service's settings, and so its environment file."""
     group, file = settings.broker.file_group, settings.worker.environment_file
@@ -156,7 +165,7 @@ def _other_broker(name: str, settings: Settings, view: SenderView) -> Finding:
 
 def _check_queue(name: str, settings: Settings, view: SenderView, nodes: Mapping[str, Sequence[str]]) -> Finding:
     queue, own = view.default_queue, settings.worker.consumed_queues
-    reached = "The project's tasks reach the service's broker"
+    reached = "The project and the service name the same broker"
     if queue is None:
         return Finding(OK, CHECK, reached)
     if queue in own:

@@ -123,7 +123,7 @@ systemctl stop greenworker@old
 install -d -o bob /srv/own
 cp /opt/shop/shop.py /srv/own && chmod 644 /srv/own/shop.py
 cd /srv/own
-echo "embedded: $(shown greenworker service install own -A shop --broker-file-group www-data) $(grep -c "tasks reach the service" /last)"
+echo "embedded: $(shown greenworker service install own -A shop --broker-file-group www-data) $(grep -c "name the same broker" /last)"
 systemctl restart greenworker@own
 echo "sent by a member: $(runuser -u alice -- /opt/greenworker/bin/greenworker call -C own shop.add 2 2 --wait 2>&1 | tail -n 1)"
 

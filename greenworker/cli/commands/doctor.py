@@ -32,7 +32,7 @@ from greenworker.cli.output import one_line
 from greenworker.cli.project import client_app, default_queue_warnings
 from greenworker.cli.remote import print_json
 from greenworker.cli.section_warnings import unmatched_sections
-from greenworker.cli.senders import check_senders
+from greenworker.cli.senders import check_senders, without_trial
 from greenworker.cli.terminal import Console
 from greenworker.control.checkup import mask_arguments
 from greenworker.control.diagnosis.facts import Setup
@@ -88,7 +88,9 @@ def run(namespace: argparse.Namespace) -> int:
     found, findings = _diagnose(app, namespace)
     findings = [_for_report(each, flags) for each in findings]
     findings += check_senders(app.settings, found.nodes, environ, namespace.timeout)
-    if namespace.trial_for is not None:
+    if namespace.trial_for is None:
+        findings = list(map(without_trial, findings))
+    else:
         findings += run_trial(app, findings, list(found.facts), namespace.trial_for, environ)
     findings.sort(key=lambda finding: LEVELS.index(finding.level))
     tasks = summarize_tasks(found)

@@ -95,7 +95,7 @@ def _print_findings(findings: Sequence[Finding]) -> int:
             if finding.check == trial.CHECK:
                 print_stderr("Then run this command again to check it. greenworker doctor sends no test task.")
             code = EXIT_UNAVAILABLE
-    if code == EXIT_OK:  # beside a failure, "the tasks reach the broker" would mislead
+    if code == EXIT_OK:  # beside a failure, "they name the same broker" would mislead
         for text in successes:
             print(f"{text}.", flush=True)
     return code
