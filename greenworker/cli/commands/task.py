@@ -219,9 +219,7 @@ class TaskSearch:
         with contextlib.closing(driver_for(settings).read_parked(names, publisher_options(settings))) as parked:
             for queue, envelope in itertools.islice(parked, MAX_SCANNED) if names else ():
                 if envelope.headers.get("id") == self._id:
-                    due = None
-                    with contextlib.suppress(TypeError, ValueError):  # without an ETA, it waits for a rate limit
-                        due = datetime.fromisoformat(envelope.headers.get("eta", "")).timestamp()
+                    due = _eta_of(envelope.headers)
                     name, retries = envelope.headers.get("task"), envelope.headers.get("retries")
                     attempt = attempt_number(retries, envelope.headers) if isinstance(retries, int) else None
                     return {"state": SCHEDULED, "name": name, "queue": queue, "attempt": attempt, "due": due}
@@ -236,13 +234,16 @@ class TaskSearch:
                 for each in itertools.islice(queue.browse(), left):
                     headers, left = each.envelope.headers, left - 1
                     if headers.get("id") == self._id:
+                        due = _eta_of(headers)  # the retry of an ordered task waits here
+                        if due is not None and due <= time.time():
+                            due = None
                         return {
                             "state": SCHEDULED,
                             "name": headers.get("task"),
                             "queue": side.origin,
                             "limit": side.task,
                             "paused_by": side.task if side == paused_queue(side.origin, side.task) else None,
-                            "due": None,
+                            "due": due,
                         }
             if not left:
                 break
@@ -277,6 +278,13 @@ class TaskSearch:
         if text not in self._warned:
             self._warned.add(text)
             warn("task", text)
+
+
+def _eta_of(headers: Mapping[str, Any]) -> float | None:
+    try:
+        return datetime.fromisoformat(headers.get("eta", "")).timestamp()
+    except (TypeError, ValueError):  # without an ETA, it waits for a limit
+        return None
 
 
 def _from_history(history: list[dict[str, Any]]) -> dict[str, Any]:
