@@ -31,7 +31,7 @@ def print_gain(found: Deployment, tasks: Sequence[TaskSummary], write_command: s
     if not (tasks or write_command):
         return
     console = Console()
-    waiting = [f"{task.name}: about {task.per_core:,}" for task in tasks if task.per_core]
+    waiting = [_describe_gain(task, task.per_core) for task in tasks if task.per_core]
     too_few = [task.name for task in tasks if task.ended < BUSY_RUNS]
     if found.lacks_cpu:
         console.print("A worker lacks CPU time, so its runs do not show what the tasks would gain from green threads.")
@@ -53,6 +53,13 @@ def print_gain(found: Deployment, tasks: Sequence[TaskSummary], write_command: s
     if write_command:
         console.print(f"For the settings, run: {write_command}", soft_wrap=True)
     console.print()
+
+
+def _describe_gain(task: TaskSummary, per_core: int) -> str:
+    allowed = task.facts.allowed_at_once
+    if allowed is not None and allowed < per_core:
+        return f"{task.name}: about {allowed:,}, because its limit allows no more"
+    return f"{task.name}: about {per_core:,}"
 
 
 def print_tasks(found: Deployment, tasks: Sequence[TaskSummary]) -> None:

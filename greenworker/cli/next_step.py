@@ -257,6 +257,9 @@ def _for_tasks(found: Deployment, tasks: Sequence[TaskSummary]) -> Iterator[Prop
 
 def _to_green(task: TaskSummary, workers: Sequence[Setup]) -> Proposal:
     seen = f"It mostly waits, and one core could run about {task.per_core:,} at once"
+    allowed = task.facts.allowed_at_once
+    if allowed is not None and allowed < (task.per_core or 0):
+        seen = f"It mostly waits, and its limit allows about {allowed:,} at once"
     if task.losses.share >= NOTABLE_SHARE:
         seen += f". But {task.losses.share:.0%} of its runs have gone wrong, so more at once may add to that"
     vouching = f"With this line, you vouch {consent.OVERLAP}"

@@ -15,7 +15,7 @@ from pathlib import Path
 from greenworker.base.catalog import guard
 from greenworker.base.catalog.integrations import INTEGRATIONS
 from greenworker.base.resources import cpu_count
-from greenworker.control.diagnosis.behavior import COMPUTES, behavior_of
+from greenworker.control.diagnosis.behavior import COMPUTES, SHORT_RUN, WAITS, behavior_of
 from greenworker.control.diagnosis.costs import CostSummary, summarize_costs
 from greenworker.control.diagnosis.facts import ErrorGroup, NodeFacts, Setup, Tally, TaskFacts
 from greenworker.control.diagnosis.wire import read
@@ -190,18 +190,29 @@ def _tasks(node: Node, names: Sequence[str]) -> dict[str, TaskFacts]:
 def measured_tasks(node: Node, names: Sequence[str]) -> dict[str, TaskFacts]:
     """Return where these task names run, each with its typical run, and with the limit that holds its calls back."""
     tasks: dict[str, TaskFacts] = node.vitals.isolation.tasks(names)
-    for costs in summarize_costs([node.costs.totals()]):
+    all_costs = summarize_costs([node.costs.totals()])
+    allowed = node.vitals.limit_waits.allowed_at_once(
+        {each.name: each.seconds / (each.runs or 1) for each in all_costs}
+    )
+    for costs in all_costs:
         facts = tasks.get(costs.name)
         if facts is None:
             continue
         if not facts.in_children:  # a child measures its own runs
             blocks = node.loop_watch.blocks.own_times.get(costs.name) or RunTimes()
             facts = replace(facts, typical_run=typical_green_run(costs, blocks))
+        if seems_to_wait(facts.typical_run, costs):
+            facts = replace(facts, typical_run=None)
         slowest_host = next(iter(costs.hosts), "")
         notable = NOTABLE_WAIT * costs.seconds / max(1, costs.runs)
         section = node.scheduler.statistics.host_waits.limiting_section(slowest_host, notable)
-        tasks[costs.name] = replace(facts, limiting_section=section)
+        tasks[costs.name] = replace(facts, limiting_section=section, allowed_at_once=allowed.get(costs.name))
     return tasks
+
+
+def seems_to_wait(run: TypicalRun | None, costs: CostSummary) -> bool:
+    """Return whether it may be only the machine's load that makes a run which computes a good deal mostly wait."""
+    return run is not None and run.busy >= SHORT_RUN and behavior_of(run) == WAITS and costs.has_inflated_waits
 
 
 def typical_green_run(costs: CostSummary, blocks: RunTimes) -> TypicalRun | None:

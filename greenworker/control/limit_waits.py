@@ -5,6 +5,7 @@ Rule: this costs a task nothing. It reads the scheduler's state and the history 
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -120,6 +121,7 @@ class LimitWaits:
             holds=is_stopped or held_by is HOST or (held_by is not RATE and calls[limit] > 0),
             started=min(calls[limit], stats.running),
             quotas=self._share([Quota(each.count / calls_per_task, each.period) for each in quotas], is_shared),
+            burst=limit.section.burst,
             is_shared=is_shared,
             pause=pause.seconds,
             pause_reason=pause.reason,
@@ -143,6 +145,7 @@ class LimitWaits:
             is_task_rate=True,
             parked=parked,
             quotas=self._share(rate.quotas_in_starts, is_shared),
+            burst=rate.burst,
             is_shared=is_shared,
             pause=pause,
             pause_reason=QUOTA,
@@ -212,12 +215,29 @@ class LimitWaits:
             tasks=tasks,
             holds=True,
             quotas=self._share(quotas, limit.shared_rate),
+            burst=limit.burst,
             is_shared=limit.shared_rate,
             pace=pace,
             pace_of_all_keys=pace,
         )
 
     # --- for both ---------------------------------------------------------------------------------------------------
+
+    def allowed_at_once(self, run_times: Mapping[str, float]) -> dict[str, int]:
+        """Return how many runs of these seconds can overlap, for the task names that have a limit without a key."""
+        allowed: defaultdict[str, list[float]] = defaultdict(list)
+        for name, seconds in run_times.items():
+            if (rate := self._limits.rates.by_task.get(name)) is not None:
+                allowed[name].append(rate.rate * seconds)
+        for _, limit, tasks in self._keyed_limits():
+            if limit.key.name:
+                continue
+            for name in run_times.keys() & tasks:
+                if limit.count != UNLIMITED:
+                    allowed[name].append(limit.count)
+                if limit.rate is not None:
+                    allowed[name].append(limit.rate * run_times[name])
+        return {name: max(1, math.ceil(min(counts))) for name, counts in allowed.items()}
 
     def _share(self, quotas: Iterable[Quota], is_shared: bool) -> list[tuple[float, float]]:
         """Return the value of ``LimitWait.quotas``."""

@@ -65,8 +65,7 @@ class NodeReport:
     worker_limits: Sequence[str] = ()
     max_running: Mapping[str, int] = field(default_factory=dict)
     key_rates: Mapping[str, tuple[float, bool]] = field(default_factory=dict)
-    prefetched: Mapping[str, int] = field(default_factory=dict)  # by queue; they are due, but have not started
-    rate_limited: Mapping[str, int] = field(default_factory=dict)  # those that are both prefetched and delayed
+    prefetched: Mapping[str, int] = field(default_factory=dict)  # by queue; neither started nor ``delayed``
 
 
 @record
@@ -89,6 +88,11 @@ class QueueReport:
     demand: int = 0
     demand_on_broker: int = 0
     prefetched: int = 0
+
+    @property
+    def waiting(self) -> int:
+        """The tasks that are neither running nor ``delayed``, on the broker and in nodes."""
+        return (self.depth or 0) + self.prefetched
 
     @property
     def unconsumed(self) -> bool:
@@ -313,7 +317,7 @@ def _queue_report(
         0 if name.endswith(SUFFIX) else counts.queues[dead_name(name)].depth or 0,
         not consuming if having else is_paused and not own.consumers,
         having,
-        prefetched=sum(node.prefetched.get(name, 0) - node.rate_limited.get(name, 0) for node in nodes.values()),
+        prefetched=sum(node.prefetched.get(name, 0) for node in nodes.values()),
     )
 
 
@@ -373,6 +377,5 @@ def _node_report(stats: Mapping[str, Any], overview: Mapping[str, Any], active_q
         overview.get("worker_limits", ()),
         overview.get("max_running", {}),
         overview.get("key_rates", {}),
-        overview.get("prefetched", {}),
-        overview.get("rate_limited", {}),
+        Counter(overview.get("prefetched", {})) - Counter(overview.get("rate_limited", {})),
     )

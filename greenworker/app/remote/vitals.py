@@ -30,17 +30,17 @@ def collect_vitals(control: Control, settings: Settings, found: Survey, timeout:
         heapq.nlargest(MAX_SAMPLED_QUEUES, long, key=lambda each: each.depth or 0),
         impatient_driver(settings),
     )
+    vitals = {name: reply for name, reply in replies.items() if "error" not in reply}
     return {
-        "vitals": {name: reply for name, reply in replies.items() if "error" not in reply},
+        "vitals": vitals,
         "samples": {queue.name: dict(Counter(driver.sample_tasks(queue.name, SAMPLE_SIZE))) for queue in fullest},
         "limited": found.limited,
         "rate_delays": _rate_delays(found),
+        "parked_keys": _key_waits(control, found, vitals, timeout),
     }
 
 
-def collect_key_waits(
-    control: Control, found: Survey, vitals: Mapping[str, Any], timeout: float
-) -> list[dict[str, Any]]:
+def _key_waits(control: Control, found: Survey, vitals: Mapping[str, Any], timeout: float) -> list[dict[str, Any]]:
     """Return ``Deployment.parked_keys``. Only the nodes know their limits, which may differ from ours."""
     longest: list[SideQueue] = []
     listed: Counter[tuple[str, str]] = Counter()

@@ -102,10 +102,9 @@ def queue_table(queues: Iterable[QueueReport]) -> Table:
     for column in table.columns[1:-1]:
         column.justify, column.no_wrap = "right", True
     for queue in queues:
-        waiting = (queue.depth or 0) + queue.prefetched
-        oldest = "" if not waiting else "?" if queue.oldest is None else format_elapsed(queue.oldest)
+        oldest = "" if not queue.waiting else "?" if queue.oldest is None else format_elapsed(queue.oldest)
         counts = ["?" if count is None else f"{count:,}" for count in (queue.delayed, queue.dead, queue.consumers)]
-        table.add_row(queue.name, f"{waiting:,}", oldest, *counts, _state(queue))
+        table.add_row(queue.name, f"{queue.waiting:,}", oldest, *counts, _state(queue))
     return table
 
 

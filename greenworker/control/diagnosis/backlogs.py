@@ -2,17 +2,28 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from itertools import pairwise, takewhile
 from typing import NamedTuple
 
 from greenworker.base.patterns import matches
 from greenworker.base.units import MINUTE
-from greenworker.control.diagnosis.model import MAX_NAMES, PROBLEM, WARNING, Deployment, Finding, Queue, listing, span
-from greenworker.control.diagnosis.rate_times import BINDING_SHARE, least_seconds
+from greenworker.control.diagnosis.limit_terms import AT_ITS_RATE, IN_TURNS, LIMIT_SUFFIX, QUOTA
+from greenworker.control.diagnosis.limited import LimitedBacklog, limited_backlogs
+from greenworker.control.diagnosis.model import (
+    MAX_NAMES,
+    PROBLEM,
+    WARNING,
+    Deployment,
+    Finding,
+    Queue,
+    at_least,
+    listing,
+    span,
+)
+from greenworker.control.diagnosis.rate_times import BINDING_SHARE, seconds_at_limit
 from greenworker.control.diagnosis.stuck import MORE_CPU, level_of
 from greenworker.control.diagnosis.vitals import NodeVitals, Point, TaskVitals
 
@@ -25,10 +36,6 @@ LONG_DRAIN = 10 * MINUTE
 PATIENT_RUNS = 5  # a queue is late only if its oldest task has waited this many times its slowest task's run time
 CPU_BOUND = 0.8  # of one CPU
 
-# What the side queues of timed limits and of ``fair`` add to a task's name
-IN_TURNS = " in turns"
-AT_ITS_RATE = " at its rate"
-LIMIT_SUFFIX = re.compile(rf"(({IN_TURNS})? per (task|(host of )?(header|argument) \S+)|{AT_ITS_RATE})$")
 BY_KEY = "greenworker queues --by-key shows whose they are"
 
 # The bottleneck and its fix, by what a node says that the tasks wait for
@@ -69,15 +76,40 @@ class Bottleneck(NamedTuple):
 
 
 def check_backlogs(found: Deployment) -> Iterator[Finding]:
+    spent = _behind_quotas(found)
+    yield from map(_describe_quota, spent)
+    reported = {task for backlog in spent if not backlog.part for task in backlog.tasks}
     for queue in found.queues:
         is_unconsumed = queue.consumers == 0 and queue.depth > 0
         if not (queue.paused or is_unconsumed):  # ``queues`` reports those
-            yield from _check_backlog(found, queue)
-            yield from _check_parked(found, queue.name)
+            yield from _check_backlog(found, queue, reported)
+            yield from _check_parked(found, queue.name, reported)
 
 
-def _check_backlog(found: Deployment, queue: Queue) -> Iterator[Finding]:
-    held = held_in_workers(found, queue.name)
+def _behind_quotas(found: Deployment) -> list[LimitedBacklog]:
+    """Return the longest backlog of each limit whose quota is used up. However few they are, its tasks will be late."""
+    longest: dict[str, LimitedBacklog] = {}
+    for backlog in limited_backlogs(found):
+        if backlog.pause_reason == QUOTA and (backlog.seconds or 0.0) > LONG_DRAIN:
+            longest.setdefault(backlog.limit, backlog)
+    return list(longest.values())
+
+
+def _describe_quota(backlog: LimitedBacklog) -> Finding:
+    seconds = backlog.seconds or 0.0
+    needed = at_least(seconds) if backlog.is_lower_bound else f"about {span(seconds)}"
+    tasks = listing(backlog.tasks)
+    fix = "wait, or raise the quota if the service allows more"
+    if backlog.part:
+        tasks += " with one key"
+        fix += f"; {BY_KEY}"
+    limit = f"{backlog.limit} ({'; '.join(backlog.terms)})"
+    text = f"{backlog.waiting:,} task(s) of {tasks} wait for the {limit}, and need {needed}. {backlog.note}"
+    return Finding(WARNING, "backlog", text, fix, "behind", backlog.limit)
+
+
+def _check_backlog(found: Deployment, queue: Queue, reported: Set[str]) -> Iterator[Finding]:
+    held = found.held_in_workers(queue.name)
     backlog = queue.depth + held.total()
     if not backlog:
         return
@@ -89,21 +121,30 @@ def _check_backlog(found: Deployment, queue: Queue) -> Iterator[Finding]:
     age = age_of(found, queue)
     if growth and (drain is None or drain > MIN_PERIOD):
         kind, state = "growing", f"grows by {growth:,.0f} a minute"
+    elif tasks and tasks.keys() <= reported:
+        return
     elif drain and drain > LONG_DRAIN and backlog >= MIN_BACKLOG and _lasted(history) >= MIN_PERIOD:
         kind, state = "behind", f"needs {span(drain)} to drain"
     elif _is_late(found, queue.name, tasks, age, backlog):
         kind, state = "late", "is late"
     else:
         return
-    text = f"{queue.name} {state}; {backlog:,} task(s) wait"
+    text = f"{queue.name} {state}; {backlog + _moved_for_rates(found, queue.name):,} task(s) wait"
     if age >= MIN_PERIOD:
-        text += f", the oldest for at least {span(age)}"
+        text += f", the oldest for {at_least(age)}"
     if tasks:
         shares = ", ".join(f"{count / tasks.total():.0%} {name}" for name, count in tasks.most_common(MAX_NAMES))
         is_only_a_part = queue.depth and not sample
         text += f". Workers hold {shares}" if is_only_a_part else f": {shares}"
     cause, fix = _describe_bottleneck(found, queue.name, tasks)
     yield Finding(WARNING, "backlog", text + cause, fix, kind, queue.name)
+
+
+def _moved_for_rates(found: Deployment, queue: str) -> int:
+    """Count the tasks that have left a queue to wait for a rate. The few that workers hold are only the first."""
+    in_side_queues = sum(count for limit, count in found.limited.get(queue, {}).items() if limit.endswith(AT_ITS_RATE))
+    waits = (wait for node in found.consumers(queue) for wait in node.limits or () if wait.queue == queue)
+    return in_side_queues + sum(wait.parked for wait in waits)
 
 
 def _lasted(history: Sequence[Point]) -> float:
@@ -131,12 +172,13 @@ def _is_late(found: Deployment, queue: str, tasks: Mapping[str, int], age: float
     return not is_nearly_done
 
 
-def _check_parked(found: Deployment, queue: str) -> Iterator[Finding]:
+def _check_parked(found: Deployment, queue: str, reported: Set[str]) -> Iterator[Finding]:
     """Check the tasks that have left ``queue`` to wait for a limit or for their key's turn."""
     by_name: dict[str, Counter[str]] = defaultdict(Counter)  # a task name or a pattern -> its limits -> parked tasks
     for limit, count in found.limited.get(queue, {}).items():
-        if count:
-            by_name[LIMIT_SUFFIX.sub("", limit)][limit] = count
+        name = LIMIT_SUFFIX.sub("", limit)
+        if count and name not in reported:
+            by_name[name][limit] = count
     # The names that only wait for their turns are judged together. Alone, one may happen to have no task running.
     in_turns: Counter[str] = Counter()
     for name, limits in by_name.items():
@@ -171,20 +213,13 @@ def _describe_parked_bottleneck(
         if wait.is_task_rate and name in wait.tasks and queue in node.queues
     }
     if rates:
-        delay = max(delay, least_seconds(limits.total(), rates))
+        delay = max(delay, seconds_at_limit(limits.total(), rates))
     fix = f"raise max_running or the rate of {name}"
-    if delay >= BINDING_SHARE * drain or not lacks_slots(found, queue):
+    if delay >= BINDING_SHARE * drain or not found.lacks_slots(queue):
         return ". The bottleneck is their limit", fix
     if rates and all(limit.endswith(AT_ITS_RATE) for limit in limits):
         return _describe_bottleneck(found, queue, {name: limits.total()})
     return ". They have a limit, and all slots are busy", f"raise concurrency (-c) or add workers, or else {fix}"
-
-
-def lacks_slots(found: Deployment, queue: str) -> bool:
-    """Return whether all of a queue's consumers are full. A slot may just have become free."""
-    consumers = _consumers(found, queue)
-    full = [node for node in consumers if node.is_full or any(task.held_by == "slots" for task in node.tasks.values())]
-    return bool(consumers) and len(full) == len(consumers)
 
 
 def _parked_drain_time(found: Deployment, queue: str, parked: Mapping[str, int]) -> float:
@@ -217,7 +252,7 @@ def age_of(found: Deployment, queue: Queue) -> float:
     only 300 have started since, the oldest has waited for at least ten minutes.
     """
     ages = [queue.oldest_age]
-    if queue.depth or held_in_workers(found, queue.name):
+    if queue.depth or found.held_in_workers(queue.name):
         for point in _history(found, queue):
             taken = _taken(found, queue.name, point.ago)
             if taken is not None and point.backlog > taken:
@@ -225,30 +260,18 @@ def age_of(found: Deployment, queue: Queue) -> float:
     return max(ages)
 
 
-def _consumers(found: Deployment, queue: str) -> list[NodeVitals]:
-    return [node for node in found.vitals.values() if queue in node.queues]
-
-
-def held_in_workers(found: Deployment, queue: str) -> Counter[str]:
-    """Count by name the queue's tasks that wait in workers."""
-    held: Counter[str] = Counter()
-    for node in _consumers(found, queue):
-        held.update({name: task.waiting[queue] for name, task in node.tasks.items() if queue in task.waiting})
-    return held
-
-
 def _history(found: Deployment, queue: Queue) -> Sequence[Point]:
     """Return the longest history of a queue since it was last empty.
 
     The supervisor's is used only if no node has one, because the nodes measure at more regular times.
     """
-    records = [node.queues[queue.name] for node in _consumers(found, queue.name)] or [queue.history]
+    records = [node.queues[queue.name] for node in found.consumers(queue.name)] or [queue.history]
     return max((list(takewhile(lambda point: point.backlog, points)) for points in records), key=len)
 
 
 def _taken(found: Deployment, queue: str, period: float) -> float | None:
     """Return how many of a queue's tasks have started in ``period`` seconds, or None if a node does not say."""
-    reporting = _consumers(found, queue)
+    reporting = found.consumers(queue)
     consumers = sum(queue in queues for queues in found.nodes.values())
     if not found.nodes or consumers > len(reporting):
         return None
@@ -282,7 +305,7 @@ def _growth(history: Sequence[Point], backlog: int) -> float:
 
 def _describe_bottleneck(found: Deployment, queue: str, tasks: Mapping[str, int]) -> tuple[str, str]:
     """Return a sentence about what most nodes say keeps the queue's tasks from starting, and the fix."""
-    votes = Counter(filter(None, (_bottleneck(found, node, queue, tasks) for node in _consumers(found, queue))))
+    votes = Counter(filter(None, (_bottleneck(found, node, queue, tasks) for node in found.consumers(queue))))
     if not votes:
         return "", "add workers; greenworker inspect stacks shows what the running tasks wait for"
     key, task, line = max(votes, key=lambda each: votes[each])

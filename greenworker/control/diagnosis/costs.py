@@ -15,6 +15,7 @@ MIN_RUN_TIME = 0.005  # seconds; in a shorter run, the worker's own overhead mat
 MIN_SHARE = 0.4  # of the run time; no smaller part is called the limit
 MANY_QUERIES = 20  # in one run
 SLOW_QUERY = 0.01  # seconds
+INFLATION = 10  # times a run's own wait for a core, that its waits for other processes may be due to the same cause
 ADVICE = {
     "cpu": "It computes for {share}. Only more cores or faster code can help, not more tasks at once.",
     "database": "It spends {share} in the database: {queries}",
@@ -63,6 +64,13 @@ class CostSummary:
         """The time that its runs would have taken with a core and the event loop to themselves."""
         return self.seconds - self.part("loop") - self.part("core")
 
+    @property
+    def has_inflated_waits(self) -> bool:
+        """Whether an overloaded machine can explain its waits: the worker and local servers wait for a core too."""
+        core = self.part("core")
+        waits = self.unhindered_seconds - self.part("cpu")
+        return core > self.part("cpu") and waits < INFLATION * core
+
 
 def summarize_costs(reports: Iterable[CostsByName]) -> list[CostSummary]:
     """Add up the reports of several nodes. The task name that has taken the most time comes first."""
@@ -85,9 +93,9 @@ def explain(
     seconds = task.part(part)
     if seconds < task.seconds * MIN_SHARE:
         return None
-    may_be_calls = part == REST and task.parts["calls"] is None
+    is_unexplained = part == REST and (task.parts["calls"] is None or task.has_inflated_waits)
     is_warm_up = usually_waits and part in ("cpu", "core")
-    if may_be_calls or is_warm_up:
+    if is_unexplained or is_warm_up:
         return None
     host, host_seconds = next(iter(task.hosts.items()), ("", 0.0))
     if part == "calls" and section is not None:  # that wait may be why its runs fail

@@ -46,6 +46,7 @@ class TaskFacts:
     tally: Tally | None = None
     typical_run: TypicalRun | None = None
     limiting_section: str | None = None  # the [host PATTERN] for which its calls wait. That inflates its typical run
+    allowed_at_once: int | None = None  # by its own rate or max_running
 
     # How it has blocked the event loop
     longest_block: float | None = None  # None if the pool has no event loop

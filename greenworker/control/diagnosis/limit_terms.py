@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -15,6 +16,11 @@ PAUSES = {
     "Retry-After": "the host has asked for a pause (Retry-After)",
     RETRY_OF_HEAD: "the key's first task waits for its retry",
 }
+
+# What the side queues of timed limits and of ``fair`` add to a task's name
+IN_TURNS = " in turns"
+AT_ITS_RATE = " at its rate"
+LIMIT_SUFFIX = re.compile(rf"(({IN_TURNS})? per (task|(host of )?(header|argument) \S+)|{AT_ITS_RATE})$")
 
 
 def running_terms(count: int, per_key: str = "", *, is_shared: bool) -> str:

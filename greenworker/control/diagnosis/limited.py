@@ -1,6 +1,7 @@
 """Lists the backlogs that wait for a limit, and estimates how long each needs.
 
-This is no rule, because a limit that holds tasks back does what it was told. The dashboard shows it as a table.
+This is no rule, because a limit that holds tasks back does what it was told. The dashboard shows it as a table, and
+``backlogs`` reports those that wait for a quota.
 """
 
 from __future__ import annotations
@@ -8,12 +9,18 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from greenworker.base.records import record
-from greenworker.control.diagnosis.backlogs import AT_ITS_RATE, IN_TURNS, LIMIT_SUFFIX, held_in_workers, lacks_slots
-from greenworker.control.diagnosis.limit_terms import pause_text
+from greenworker.control.diagnosis.limit_terms import AT_ITS_RATE, IN_TURNS, LIMIT_SUFFIX, RETRY_OF_HEAD, pause_text
 from greenworker.control.diagnosis.model import Deployment, ParkedKey, span
-from greenworker.control.diagnosis.rate_times import BINDING_SHARE, NodeWaits, deciding_wait, least_seconds
+from greenworker.control.diagnosis.rate_times import (
+    BINDING_SHARE,
+    NodeWaits,
+    deciding_wait,
+    least_seconds,
+    seconds_at_limit,
+)
 from greenworker.control.diagnosis.vitals import LimitWait
 
 MIN_SECONDS = 5.0  # a backlog that needs less is not listed
@@ -39,6 +46,18 @@ class LimitedBacklog:
     note: str = ""
     part: str = ""
     key: str = ""
+    pause_reason: str = ""  # a key of limit_terms.PAUSES, if nothing starts for now
+
+
+class Count(NamedTuple):
+    """Of the tasks that are ``waiting``, some are ``estimated`` from the names of others in their queue."""
+
+    waiting: int
+    estimated: int = 0
+
+    @property
+    def certain(self) -> int:
+        return self.waiting - self.estimated
 
 
 def limited_backlogs(found: Deployment) -> list[LimitedBacklog]:
@@ -52,19 +71,32 @@ def without_outliers(polls: Sequence[Sequence[LimitedBacklog]]) -> list[LimitedB
     """Return the backlogs of the last of up to three polls, each with the median of its counts in all three.
 
     A worker takes a held backlog's messages in bursts, and returns them within a second. The queue and the workers are
-    not asked at the same instant, so now and then a poll misses such a burst or counts it twice.
+    not asked at the same instant, so now and then a poll misses such a burst or counts it twice. A lower bound
+    is the lowest of all polls.
     """
     backlogs = []
     for backlog in polls[-1]:
         same = [each for poll in polls for each in poll if _is_same_backlog(each, backlog)]
-        if backlog.part or len(same) != COMPARED_POLLS:  # side queues are counted in one place
+        if backlog.part:  # side queues are counted in one place
             backlogs.append(backlog)
             continue
-        _, median, _ = sorted(same, key=lambda each: each.waiting)
+        median = backlog
+        if len(same) == COMPARED_POLLS:
+            _, median, _ = sorted(same, key=lambda each: each.waiting)
         if median.waiting == backlog.waiting:
             median = backlog
-        backlogs.append(replace(backlog, waiting=median.waiting, seconds=median.seconds))
+        seconds = median.seconds
+        if backlog.is_lower_bound:
+            seconds = min(each.seconds or 0.0 for each in same) or None
+        backlogs.append(replace(backlog, waiting=median.waiting, seconds=seconds))
     return backlogs
+
+
+def later(backlog: LimitedBacklog, seconds: float) -> LimitedBacklog:
+    """Return the backlog with a lower bound that still holds ``seconds`` after it was counted."""
+    if not (backlog.is_lower_bound and backlog.seconds):
+        return backlog
+    return replace(backlog, seconds=max(0.0, backlog.seconds - seconds))
 
 
 def _is_same_backlog(one: LimitedBacklog, other: LimitedBacklog) -> bool:
@@ -89,21 +121,32 @@ def _of_names(found: Deployment) -> Iterator[LimitedBacklog]:
         waits = [wait for own in nodes.values() for wait in own]
         held = {wait.tasks[0]: wait for wait in waits if wait.holds or _count_at_its_rate(found, wait)}
         if held:
-            waiting = sum(_count_unstarted(found, wait) for wait in held.values())
-            waiting += sum(wait.started + wait.parked for wait in waits)
+            counts = [_count_unstarted(found, wait) for wait in held.values()]
+            waiting = sum(each.waiting for each in counts) + sum(wait.started + wait.parked for wait in waits)
+            count = Count(waiting, sum(each.estimated for each in counts))
             of_held = {name: [wait for wait in own if wait.tasks[0] in held] for name, own in nodes.items()}
-            yield _of_name(found, waiting, {name: own for name, own in of_held.items() if own})
+            yield _of_name(found, count, _with_other_consumers(found, of_held))
 
 
-def _of_name(found: Deployment, waiting: int, nodes: NodeWaits) -> LimitedBacklog:
+def _with_other_consumers(found: Deployment, nodes: NodeWaits) -> NodeWaits:
+    """Assume the same limit in the consumers that have not reported it, as before their first such task."""
+    reporting = {name: own for name, own in nodes.items() if own}
+    waits = [wait for own in reporting.values() for wait in own]
+    queues = {wait.queue for wait in waits}
+    unused = replace(waits[0], holds=False, pace=0.0, pause=0.0)
+    consumers = {name: [unused] for name, own in found.nodes.items() if not queues.isdisjoint(own)}
+    return consumers | reporting
+
+
+def _of_name(found: Deployment, count: Count, nodes: NodeWaits) -> LimitedBacklog:
     """Estimate a backlog, and say so if it is the slots that slow it down, rather than its rate."""
-    backlog = _estimate(waiting, nodes)
+    backlog = _estimate(count, nodes)
     wait = deciding_wait(nodes)
-    if wait.pause or not (wait.is_task_rate and lacks_slots(found, wait.queue)):
+    if wait.pause or not (wait.is_task_rate and found.lacks_slots(wait.queue)):
         return backlog
     if not any(each.pace for own in nodes.values() for each in own):
-        return replace(backlog, is_lower_bound=True)
-    if least_seconds(waiting, nodes) < BINDING_SHARE * (backlog.seconds or 0.0):
+        return replace(backlog, seconds=least_seconds(count.certain, nodes) or None, is_lower_bound=True)
+    if seconds_at_limit(count.waiting, nodes) < BINDING_SHARE * (backlog.seconds or 0.0):
         return replace(backlog, note=SLOWED_BY_SLOTS)
     return backlog
 
@@ -115,20 +158,24 @@ def _count_at_its_rate(found: Deployment, wait: LimitWait) -> int:
     return sum(limits.get(wait.tasks[0] + AT_ITS_RATE, 0) for limits in found.limited.values())
 
 
-def _count_unstarted(found: Deployment, wait: LimitWait) -> int:
+def _count_unstarted(found: Deployment, wait: LimitWait) -> Count:
     """Count a name's tasks in workers and in side queues, and estimate its share of those in the queues."""
     (task,) = wait.tasks
     count = _count_at_its_rate(found, wait)
+    estimated = 0
     for queue in found.queues:
         if queue.paused:
             continue
-        held = held_in_workers(found, queue.name)
-        shares = Counter(found.samples.get(queue.name) or +held or _running(found, queue.name))
-        count += held[task] + round(queue.depth * shares[task] / max(1, shares.total()))
+        held = found.held_in_workers(queue.name)
+        sample = Counter(found.samples.get(queue.name, {}))
+        shares = sample or +held or _running(found, queue.name)
+        queued = round(queue.depth * shares[task] / max(1, shares.total()))
+        count += held[task] + queued
+        estimated += max(0, queued - sample[task])
         for limit, parked in found.limited.get(queue.name, {}).items():
             if IN_TURNS in limit and LIMIT_SUFFIX.sub("", limit) == task:
                 count += parked
-    return count
+    return Count(count, estimated)
 
 
 def _running(found: Deployment, queue: str) -> Counter[str]:
@@ -172,10 +219,11 @@ def _merge_same_keys(listed: Sequence[ParkedKey]) -> list[ParkedKey]:
 
 
 def _of_key(parked: ParkedKey) -> LimitedBacklog:
-    # Only the nodes that have lately looked at a key know that it stands still.
     paused = max(parked.nodes, key=lambda wait: wait.pause)
-    waits = [replace(wait, pause=paused.pause, pause_reason=paused.pause_reason) for wait in parked.nodes]
-    backlog = _estimate(parked.waiting, {str(number): [wait] for number, wait in enumerate(waits)})
+    waits = parked.nodes
+    if paused.pause_reason == RETRY_OF_HEAD:  # only the nodes that have lately looked at the key know of it
+        waits = [replace(wait, pause=paused.pause, pause_reason=paused.pause_reason) for wait in waits]
+    backlog = _estimate(Count(parked.waiting), {str(number): [wait] for number, wait in enumerate(waits)})
     if not paused.has_keys:
         return backlog
     head_age = max(wait.head_age for wait in waits)
@@ -185,31 +233,39 @@ def _of_key(parked: ParkedKey) -> LimitedBacklog:
 
 
 def _of_other_keys(waiting: int, waits: Sequence[LimitWait]) -> LimitedBacklog:
-    """They cannot go faster than all keys together have."""
+    """Go by the pace of all keys together."""
     pace = sum(wait.pace_of_all_keys for wait in waits)
     seconds = waiting / pace if pace else None
     first = waits[0]
-    return LimitedBacklog(first.name, first.terms, first.tasks, waiting, seconds, is_lower_bound=True, part="rest")
+    return LimitedBacklog(first.name, first.terms, first.tasks, waiting, seconds, is_lower_bound=False, part="rest")
 
 
 # --- how long ---------------------------------------------------------------------------------------------------------
 
 
-def _estimate(waiting: int, nodes: NodeWaits) -> LimitedBacklog:
+def _estimate(count: Count, nodes: NodeWaits) -> LimitedBacklog:
     """Go by the measured pace or by the rates, whichever takes longer. A pause spoils the former, and comes on top."""
     waits = [wait for own in nodes.values() for wait in own]
     deciding = deciding_wait(nodes)
     pause = deciding.pause
     pace = sum(wait.pace for wait in waits)
-    seconds = least_seconds(waiting, nodes)
-    if pace and not pause:
-        seconds = max(seconds, waiting / pace)
+    seconds = seconds_at_limit(count.waiting, nodes)
+    least = least_seconds(count.certain, nodes)
+    if pause:  # if the estimated tasks take time too, a bound without them could be far too low to be of use
+        is_lower_bound = least == least_seconds(count.waiting, nodes)
+    else:
+        is_lower_bound = not (pace or deciding.is_task_rate)
+    if is_lower_bound:
+        seconds = least
+    elif pace and not pause:
+        seconds = max(seconds, count.waiting / pace)
     return LimitedBacklog(
         limit=deciding.name,
         terms=list(dict.fromkeys(term for wait in waits for term in wait.terms)),
         tasks=sorted({task for wait in waits for task in wait.tasks}),
-        waiting=waiting,
+        waiting=count.waiting,
         seconds=seconds or None,
-        is_lower_bound=bool(pause) or not (pace or deciding.is_task_rate),
+        is_lower_bound=is_lower_bound,
         note=pause_text(pause, deciding.pause_reason),
+        pause_reason=deciding.pause_reason if pause else "",
     )

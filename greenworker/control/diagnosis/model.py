@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import field
 
 from greenworker.base.patterns import pattern_for
@@ -142,7 +144,7 @@ class Deployment:
     limited: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     rate_delays: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
 
-    parked_keys: Sequence[ParkedKey] = ()  # only the dashboard collects these
+    parked_keys: Sequence[ParkedKey] = ()
 
     # Only the doctor collects these.
     facts: Mapping[str, NodeFacts] = field(default_factory=dict)
@@ -151,6 +153,22 @@ class Deployment:
     backend_url: str = ""
     strays: Sequence[StrayQueue] = ()
     clock_offsets: Mapping[str, float] = field(default_factory=dict)  # of the broker and of each node
+
+    def consumers(self, queue: str) -> list[NodeVitals]:
+        return [node for node in self.vitals.values() if queue in node.queues]
+
+    def held_in_workers(self, queue: str) -> Counter[str]:
+        """Count by name the queue's tasks that wait in workers."""
+        held: Counter[str] = Counter()
+        for node in self.consumers(queue):
+            held.update({name: task.waiting[queue] for name, task in node.tasks.items() if queue in task.waiting})
+        return held
+
+    def lacks_slots(self, queue: str) -> bool:
+        """Return whether all of a queue's consumers are full. A slot may just have become free."""
+        nodes = self.consumers(queue)
+        full = [node for node in nodes if node.is_full or any(task.held_by == "slots" for task in node.tasks.values())]
+        return bool(nodes) and len(full) == len(nodes)
 
     def task_vitals(self, name: str) -> list[TaskVitals]:
         """Return what each node has reported about a task name."""
@@ -204,9 +222,14 @@ def format_sections(sections: Sections) -> str:
     return "\n".join(lines)
 
 
-def span(seconds: float) -> str:
+def span(seconds: float, rounding: Callable[[float], int] = round) -> str:
     """Format a duration roughly, in one unit."""
     for size, unit in (DAY, "days"), (HOUR, "h"), (MINUTE, "min"):
         if seconds >= 2 * size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{seconds:.0f} s" if seconds >= 1 else f"{seconds * 1000:.0f} ms"
+            return f"{rounding(seconds / size)} {unit}"
+    return f"{rounding(seconds)} s" if seconds >= 1 else f"{rounding(seconds * 1000)} ms"
+
+
+def at_least(seconds: float) -> str:
+    """Word a lower bound, which must not be rounded up."""
+    return f"at least {span(seconds, math.floor)}"

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import field
 
 from greenworker.base.records import record
-from greenworker.control.diagnosis.model import PROBLEM, RECENT, WARNING, Finding, listing, section_for, span
+from greenworker.control.diagnosis.model import PROBLEM, RECENT, WARNING, Finding, at_least, listing, section_for, span
 
 MAX_PENDING_RESULTS = 100
 
@@ -94,9 +94,9 @@ def _check_process(process: ProcessStatus, status: SupervisorStatus) -> Iterator
 def _missing(node: MissingNode, now: float) -> Finding:
     who = f"{node.name} (consuming {listing(node.queues)})" if node.queues else node.name
     if node.back_at is not None:
-        text = f"{who} was silent for at least {span(node.back_at - node.since)}, until {span(now - node.back_at)} ago"
+        text = f"{who} was silent for {at_least(node.back_at - node.since)}, until {span(now - node.back_at)} ago"
         return Finding(WARNING, "nodes", text, "look for a crash or a blocked event loop in its log", "back", node.name)
-    text = f"{who} has not replied for at least {span(max(1.0, now - node.since))}"
+    text = f"{who} has not replied for {at_least(max(1.0, now - node.since))}"
     if not node.has_events:
         text += ". Without its heartbeats, it is not known whether it was stopped on purpose"
         fix = "if it was not, read its log. To tell the two apart, omit --without-heartbeat and --without-gossip"

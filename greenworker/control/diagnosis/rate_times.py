@@ -1,4 +1,4 @@
-"""The least time that a backlog needs because of a limit's rates and its pause, from what the nodes report."""
+"""The time that a backlog needs because of a limit's rates and its pause, from what the nodes report."""
 
 from __future__ import annotations
 
@@ -12,9 +12,28 @@ BINDING_SHARE = 0.5  # a limit is the bottleneck if it explains this share of th
 type NodeWaits = Mapping[str, Sequence[LimitWait]]  # of one limit, by node
 
 
+def seconds_at_limit(waiting: int, nodes: NodeWaits) -> float:
+    """Return about how many seconds the limit alone makes ``waiting`` tasks need."""
+    deciding = deciding_wait(nodes)
+    seconds = seconds_at_rates(waiting, _sum_quotas(nodes))
+    is_closed_everywhere = deciding.is_shared or all(any(wait.pause for wait in own) for own in nodes.values())
+    if is_closed_everywhere:
+        return deciding.pause + seconds
+    return max(deciding.pause, seconds)
+
+
 def least_seconds(waiting: int, nodes: NodeWaits) -> float:
-    """Return the seconds that the limit alone makes ``waiting`` tasks need."""
-    return deciding_wait(nodes).pause + seconds_at_rates(waiting, _sum_quotas(nodes))
+    """Return a lower bound for those seconds. The tasks of a burst need none, and nor does the first without one."""
+    quotas = _sum_quotas(nodes)
+    deciding = deciding_wait(nodes)
+    burst = deciding.burst
+    if not deciding.is_shared:
+        burst *= len(nodes)
+    saved = 0.0
+    if quotas:
+        shortest = min(quotas)
+        saved = burst * shortest / quotas[shortest]
+    return max(deciding.pause, seconds_at_limit(waiting, nodes) - saved)
 
 
 def deciding_wait(nodes: NodeWaits) -> LimitWait:
@@ -44,7 +63,7 @@ def _sum_quotas(nodes: NodeWaits) -> dict[float, float]:
 
 
 def seconds_at_rates(waiting: int, quotas: Mapping[float, float]) -> float:
-    """Return the least time for some starts. Only the shortest period spreads them: see broker/limits/quotas."""
+    """Return the time for some starts. Only the shortest period spreads them: see broker/limits/quotas."""
     if not (quotas and waiting):
         return 0.0
     shortest = min(quotas)

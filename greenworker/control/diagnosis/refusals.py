@@ -33,6 +33,7 @@ LIMIT_THE_TASKS = (
     "set max_running in [limit TASK] too, so that the tasks wait before they start. Now their calls wait for the "
     "limit in a [host] section, during which their time limits go on running"
 )
+ONE_REFUSAL = "A single refusal does not show whether a limit would help"
 EACH_WORKER = "A limit without running_scope = cluster counts for each worker by itself."
 NEEDS_STORE = "# This also needs [cluster] store_url, with the URL of a Redis or PostgreSQL server."
 
@@ -189,6 +190,12 @@ def _limit_advice(found: Deployment, hosts: Hosts) -> tuple[str, Sections]:
     """Return the text that continues RETRY, and any section for ``doctor --write``, with what the service accepted."""
     if hosts.are_customers:
         return ". Most runs call other hosts, so do not limit the whole task. [host *] limits each host by itself", {}
+    if sum(report.calls for report in hosts.reports) == 1:  # how many calls were open at that moment is chance
+        return f". {ONE_REFUSAL}", {}
+    return _advice_from_refusals(found, hosts)
+
+
+def _advice_from_refusals(found: Deployment, hosts: Hosts) -> tuple[str, Sections]:
     header = f"host {hosts.names[0].removesuffix(':443')}"
     per_minute = sum(report.per_minute for report in hosts.reports)
     if per_minute >= 1:  # this needs no store, because workers can divide a rate among them

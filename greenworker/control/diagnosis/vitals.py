@@ -136,6 +136,7 @@ class LimitWait:
     started: int = 0  # the running tasks whose calls wait for it
     parked: int = 0  # the tasks that it has sent to the broker's delay queues
     quotas: Sequence[Sequence[float]] = ()
+    burst: int = 1
     is_shared: bool = False
     pace: float = 0.0  # tasks a second that have been done lately
     pause: float = 0.0  # for which nothing starts

@@ -18,7 +18,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import greenworker
 from greenworker.base.records import record
 from greenworker.control.diagnosis.backlogs import age_of
-from greenworker.control.diagnosis.limited import COMPARED_POLLS, LimitedBacklog, limited_backlogs, without_outliers
+from greenworker.control.diagnosis.limited import (
+    COMPARED_POLLS,
+    LimitedBacklog,
+    later,
+    limited_backlogs,
+    without_outliers,
+)
 from greenworker.control.diagnosis.model import LEVELS, Deployment, Queue
 from greenworker.control.diagnosis.processes import MissingNode, SupervisorStatus, check_processes
 from greenworker.control.diagnosis.rules import check_deployment
@@ -74,7 +80,7 @@ class Point:
     wait_p95: float | None
     stamped: float  # the share of the runs whose wait includes their queue
     running: int
-    waiting: int | None  # in the queues and in workers; None if the broker cannot be asked
+    waiting: int | None  # on the broker, because the nodes are not always asked; None if it does not answer
     depths: Mapping[str, int]
 
 
@@ -233,11 +239,6 @@ class Overview:
                 self._evicted_at = time.time()
             self._evicted = evicted
 
-    def waiting(self) -> dict[str, int]:
-        """Return the tasks of each queue that have not started, on the broker and in workers."""
-        prefetched = self.backlog.get("prefetched", {})
-        return {name: depth + prefetched.get(name, 0) for name, depth in self.backlog.get("depths", {}).items()}
-
     def liveness_problem(self) -> str:
         """Return why the supervisor itself is unhealthy, or an empty string."""
         stalled = time.monotonic() - self._supervisor.last_iteration_at
@@ -324,7 +325,8 @@ class Overview:
         polls = {at: rows for at, rows in self._limited_polls.items() if 0 < polled_at - at < COMPARED_PERIOD}
         polls[polled_at] = limited_backlogs(replace(found, queues=queues))
         self._limited_polls = dict(list(polls.items())[-COMPARED_POLLS:])
-        return without_outliers(list(self._limited_polls.values()))
+        age = max(0.0, time.time() - polled_at)
+        return [later(backlog, age) for backlog in without_outliers(list(self._limited_polls.values()))]
 
     def missing_nodes(self) -> list[MissingNode]:
         """Return the missing nodes, except this supervisor's processes, about which it knows more."""
@@ -426,7 +428,9 @@ class Overview:
             queue = {"name": name, "depth": depths.get(name), "oldest_age": ages.get(name), "dead": dead.get(name)}
             queue["is_oldest_exact"] = name in self.backlog.get("exact_ages", ())
             queue["demand"] = self.backlog.get("demand", {}).get(name)
-            queue["prefetched"] = self.backlog.get("prefetched", {}).get(name, 0)
+            # Messages move between the broker, the nodes and the side queues, so only the counts of one poll add up.
+            queue["waiting"] = seen.get("waiting", queue["depth"])
+            queue["prefetched"] = seen.get("prefetched")
             queue["paused_since"] = paused_since.get(name)
             queue["paused"] = bool(paused_since[name]) if name in paused_since else seen.get("paused", False)
             queue["consumers"] = seen.get("consumers")  # None if it is not known
@@ -446,6 +450,7 @@ class Overview:
                 "depth": queue.depth,
                 "oldest_age": queue.oldest_age or None,
                 "is_oldest_exact": bool(queue.oldest_age),
+                "waiting": queue.depth,
                 "prefetched": 0,
                 "paused": False,
                 "consumers": 0,

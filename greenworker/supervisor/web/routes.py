@@ -84,7 +84,7 @@ def open_server(http: HttpSettings, supervisor: Supervisor, environ: Mapping[str
 
     def on_metrics(metrics: Mapping[str, Any]) -> None:
         totals.add(metrics)
-        totals.record_point(sum(child.report.running for child in supervisor.workers), overview.waiting())
+        totals.record_point(sum(child.report.running for child in supervisor.workers), overview.backlog.get("depths"))
 
     supervisor.on_metrics = on_metrics
     routes = HttpRoutes(overview, Access(http.listen, find_token), supervisor.request_reload)

@@ -25,7 +25,7 @@ from greenworker.app.remote.survey import (
     find_other_queues,
     survey,
 )
-from greenworker.app.remote.vitals import collect_key_waits, collect_vitals
+from greenworker.app.remote.vitals import collect_vitals
 from greenworker.app.services import driver_for, publisher_options
 from greenworker.consumer.backlog import Backlog
 from greenworker.control.cluster import Change
@@ -41,7 +41,9 @@ REPLY_TIMEOUT = 1.0  # seconds to wait for the other nodes
 KNOWN_NODE_TIMEOUT = 3.0  # the same for nodes that are asked by name, where the wait ends with the last reply
 NODES_MAX_AGE = 15.0  # seconds for which a search relies on the last list of nodes
 DEMAND_MAX_AGE = 180.0  # seconds for which other nodes' last replies count towards the demand
-OTHER_QUEUES_INTERVAL = 60.0  # seconds between searches for unknown queues, which scan the keys of Redis
+# A search for unknown queues scans the keys of Redis. The next is due after this many times as long, or these seconds.
+SEARCH_PAUSE_FACTOR = 50
+MAX_SEARCH_INTERVAL = 60.0
 MAX_SIDE_QUEUES = 1_000  # counted in each poll
 MAX_BREAKERS = 50  # listed one by one
 NODE_FIELDS = ("kind", "queues", "slots", "running", "total", "uptime", "memory_bytes")
@@ -99,26 +101,28 @@ class Surveyor(Backlog):
             ours = [name for name, node in found.nodes.items() if node.clock_offset is not None]
             replies = ask_some(self._app.control, "task_failures", {"tracebacks": False}, ours, KNOWN_NODE_TIMEOUT)
             observed = collect_vitals(self._app.control, self._app.settings, found, KNOWN_NODE_TIMEOUT)
-            observed["parked_keys"] = collect_key_waits(
-                self._app.control, found, observed["vitals"], KNOWN_NODE_TIMEOUT
-            )
             observed["vitals"][self.consumer.node.hostname] = self.consumer.node.vitals.report()  # even without control
             observed["schedule"] = {} if found.broker.alarms else schedule_report(self._app)
             if found.nodes and time.monotonic() >= self._other_queues_deadline:
-                self._other_queues_deadline = time.monotonic() + OTHER_QUEUES_INTERVAL
-                self._other_queues = find_other_queues(self._app, found)
+                self._search_other_queues(found)
             # They stay out of the survey, and so out of purges, because they may be another project's.
             observed["unknown_queues"] = count_other_queues(self._app, self._other_queues)
         return {
             "observed": observed,
             "backlog": self._backlog(found),
             "nodes": {name: {key: getattr(node, key) for key in NODE_FIELDS} for name, node in found.nodes.items()},
-            "queues": [asdict(queue) for queue in found.queues],
+            "queues": [{**asdict(queue), "waiting": queue.waiting} for queue in found.queues],
             "errors": [
                 {**each, "node": node} for node, own in replies.items() if isinstance(own, list) for each in own
             ],
             "delayed": found.delayed,
         }
+
+    def _search_other_queues(self, found: Survey) -> None:
+        began_at = time.monotonic()
+        self._other_queues = find_other_queues(self._app, found)
+        seconds = time.monotonic() - began_at
+        self._other_queues_deadline = began_at + min(SEARCH_PAUSE_FACTOR * seconds, MAX_SEARCH_INTERVAL)
 
     def tasks(self, search: str, state: str | None, limit: int) -> dict[str, Any]:
         """Return the latest tasks of all nodes that have this id, or this text in their name."""
@@ -205,18 +209,7 @@ class Surveyor(Backlog):
         theirs = (name for node in self._last_nodes[1].values() for name in (*node.queues, *node.known_queues))
         return sorted({*self.consumer.queues.names, *self._app.settings.service_queues, *self._included, *theirs})
 
-    def _prefetched(self) -> Counter[str]:
-        """Count the tasks that wait in this worker now, and in the other nodes when they were last asked."""
-        own = self.consumer.node
-        prefetched = own.dispatcher.prefetched()
-        asked_at, nodes = self._last_nodes
-        for name, node in nodes.items():
-            if name != own.hostname and time.monotonic() < asked_at + NODES_MAX_AGE:
-                prefetched.update(node.prefetched)
-        return prefetched
-
     def _backlog(self, found: Survey) -> dict[str, Any]:
-        prefetched = self._prefetched()  # right after the depths, because messages move between the two
         here = self._ages([queue.name for queue in found.queues])
         waiting: Counter[str] = Counter()
         for breaker in found.breakers:
@@ -226,7 +219,6 @@ class Surveyor(Backlog):
             "breakers_open": dict(Counter(breaker.name for breaker in found.breakers)),
             "breakers_waiting": dict(waiting),
             "depths": {queue.name: queue.depth or 0 for queue in found.queues},
-            "prefetched": dict(prefetched),
             "demand": {queue.name: queue.demand for queue in found.queues},
             "demand_on_broker": {queue.name: queue.demand_on_broker for queue in found.queues},
             "task_controls": {

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import re
 import signal
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -11,9 +13,11 @@ from typing import Any
 import httpx
 import pytest
 
+from greenworker.cli import main
 from tests.conftest import skip_or_fail
+from tests.support import speed
 from tests.support.monitoring import browser
-from tests.support.monitoring.dashboard import go, reload, text_of
+from tests.support.monitoring.dashboard import go, picture, reload, text_of
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
 from tests.support.scene import BROKERS, OpenScene, Scene, node
@@ -166,6 +170,10 @@ def test_tasks_in_a_mistyped_queue_are_counted(fleet: tuple[Scene, Site, dict[st
     assert (queue["depth"], queue["consumers"]) == (4, 0) and queue["oldest_age"] > 0
     (finding,) = [each for each in status["findings"] if "mistyped" in each["text"]]
     assert finding["text"].startswith("4 task(s) wait in mistyped, which the app does not declare")
+    scene.send("add", 1, 2, queue="typo")
+    sent_at = time.monotonic()
+    site.wait("/status", lambda found: "typo" in [queue["name"] for queue in found["queues"]])
+    speed.at_most(time.monotonic() - sent_at, 30.0, "seconds until a new queue is listed")
 
 
 # These backlogs stay, so this is the last test of ``fleet``.
@@ -233,7 +241,7 @@ def test_limits_of_another_worker_are_shown_with_their_backlogs(
         page.open(site.url)
         reload(page, TOKEN)
         for view, table, texts in (
-            ("overview", "limited", ["customer=acme", "at least 29 days", "about 11 h", f"host {hosts['busy']}"]),
+            ("overview", "limited", ["customer=acme", "about 11 h", f"host {hosts['busy']}"]),
             ("services", "service-hosts", [*busy["terms"], "quota is used up", "Retry-After"]),
         ):
             go(page, view)
@@ -242,6 +250,80 @@ def test_limits_of_another_worker_are_shown_with_their_backlogs(
                 page.wait_for(f"{texts}.every(text => {text_of(table)}.includes(text))", DEADLINE)
                 box = f"document.getElementById('{table}').parentElement"
                 assert page.evaluate(f"{box}.scrollWidth <= {box}.clientWidth")
+        assert not page.errors
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("broker", BROKERS)
+def test_each_unfinished_task_is_counted_once(
+    open_scene: OpenScene, broker: str, hosts: dict[str, str], request: pytest.FixtureRequest, capsys
+) -> None:
+    store = {"store_url": request.getfixturevalue("limit_store")} if broker == "rabbitmq" else {}
+    scene = open_scene(broker, cluster=store)
+    limits = {
+        "limit limited.hourly": {"rate_limit": "60/m, 2/h"},
+        "limit limited.daily": {"rate_limit": "10/s, 4/d", "rate_scope": "cluster"},
+        "limit limited.capped": {"max_running": 3, "running_scope": "cluster"},
+        f"host {hosts['spent']}": {"rate_limit": "1/s, 2/d", "rate_scope": "cluster"},
+        "limit limited.ordered": {"ordered": "no" if broker == "rabbitmq" else "per argument customer"},
+    }
+    sent = {"hourly": 24, "daily": 16, "capped": 20, "spent": 40, "ordered": 7}
+    (scene.folder / "limited.py").write_text(load_program("page/limited"))
+    settings = {"arguments": ["-I", "limited"], "worker": {"queues": ",".join([*sent, "later"]), "concurrency": 20}}
+    (web,) = scene.start("web", http=HTTP, **settings, **limits)
+    scene.start("far", **settings, **limits)
+    ids = {task: scene.send(f"limited.{task}", hosts["spent"], count=count, queue=task) for task, count in sent.items()}
+    for countdown in 280, 7_200:
+        scene.fill("work", count=5, queue="later", countdown=countdown)
+    site = Site(web)
+
+    def printed(*command: str) -> Any:
+        main.run([*command, "--json", "-C", str(scene.folder / "client.ini")])
+        return json.loads(capsys.readouterr().out)
+
+    def count_running() -> int:
+        return sum(each.get("running", 0) for each in site.get("/fleet").json()["nodes"])
+
+    def adds_up(status: Any) -> bool:
+        finished = len(site.get("/tasks", state="SUCCESS").json().get("tasks", ()))
+        waiting = sum(queue["waiting"] or 0 for queue in status["queues"])
+        unfinished = waiting + (status["delayed"] or 0) + count_running()
+        return finished >= 8 and finished + unfinished == sum(sent.values()) + 10
+
+    def agrees_with_the_command(status: Any) -> bool:
+        listed = printed("queues")["queues"]
+        expected = {name: (each["depth"] + each["prefetched"], each["delayed"]) for name, each in listed.items()}
+        return {queue["name"]: (queue["waiting"], queue["delayed"]) for queue in status["queues"]} == expected
+
+    status = site.wait("/status", lambda status: adds_up(status) and agrees_with_the_command(status))
+    demand = {queue["name"]: queue["demand"] for queue in status["queues"]}
+    assert (demand["daily"], demand["capped"], demand["later"]) == (0, 3, 0)
+    assert demand["hourly"] >= 20  # more workers would help
+
+    # The chart does not depend on whether the nodes have been asked.
+    on_broker = sum(queue["depth"] for queue in status["queues"])
+    site.wait("/history", lambda found: found["points"] and found["points"][-1]["waiting"] == on_broker)
+
+    spent = "12 task(s) of limited.daily wait for the rate_limit of limited.daily (10/s, 4/d across all workers)"
+    site.wait("/status", lambda found: any(each["text"].startswith(spent) for each in found["findings"]))
+    wait_until(lambda: any(each["text"].startswith(spent) for each in printed("doctor")["findings"]), DEADLINE)
+
+    if broker != "rabbitmq":
+        head = printed("task", ids["ordered"][0])
+        assert head["due"] == pytest.approx(time.time() + 3_000, abs=300)
+
+    skip_or_fail(request, browser.missing())
+    with browser.Browser(scene.folder / "browser") as page:
+        page.open(site.url)
+        reload(page, TOKEN)
+        figures = "['waiting', 'delayed', 'running'].map(name => document.querySelector(`#figures [data-of=${name}]`))"
+        finished = len(site.get("/tasks", state="SUCCESS").json()["tasks"])
+        total = f"{figures}.reduce((total, each) => total + +each.textContent, 0)"
+        page.wait_for(f"{total} === {sum(sent.values()) + 10 - finished}", DEADLINE)
+        page.wait_for(f"/at least [23] days/.test({text_of('limited')})")
+        at_least = re.search(r"(?ms)^function atLeast.*?^}", site.get("/").text)[0]
+        assert page.evaluate(f"[3.9 * 86400, 45.9].map({at_least})") == ["at least 3 days", "at least 45 s"]
+        picture(page, f"counts-{broker}")
         assert not page.errors
 
 

@@ -1,5 +1,6 @@
 """Tasks that only one worker of a fleet knows. Their limits come from its INI file."""
 
+import time
 from contextlib import suppress
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -20,6 +21,11 @@ for name in "busy", "paused", "spent":
     app.task(name=f"limited.{name}")(call)
 for name in "hourly", "daily", "per_customer":
     app.task(name=f"limited.{name}")(for_customer)
+
+
+@app.task(name="limited.capped")
+def capped(customer):
+    time.sleep(600)
 
 
 @app.task(name="limited.ordered", bind=True)

@@ -117,7 +117,7 @@ class Charts {
 }
 
 const overviewCharts = new Charts("charts", [
-  ["Tasks waiting in all queues", [["waiting", "waiting"]], count, 10],
+  ["Tasks waiting on the broker", [["waiting", "waiting"]], count, 10],
   ["Runs on this worker", [["ended", "all"], ["failed", "failed"], ["retried", "retried"]], rate, 1],
   ["Times of these runs (p95)", [["run_p95", "run"], ["wait_p95", "wait"]], duration, .01],
 ]);

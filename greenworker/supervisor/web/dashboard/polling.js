@@ -108,12 +108,11 @@ function showFigures(now) {
   const [all, errors] = [nodesOf(now), errorsOf(now)];
   const [failed, retried] = ["FAILURE", "RETRY"].map(state => sum(errors, each => each.state === state && each.count));
   const known = now.queues.some(queue => queue.depth != null);
-  const queued = sum(now.queues, queue => queue.depth);
   const prefetched = sum(now.queues, queue => queue.prefetched ?? 0);
   const scope = fleet.nodes.length ? "" : " on this worker";
   const figures = {
-    waiting: known && count(queued + prefetched),
-    waiting_more: prefetched ? `${count(prefetched)} of them in workers` : `in ${counted(now.queues.length, "queue")}`,
+    waiting: known && count(sum(now.queues, queue => queue.waiting)),
+    waiting_more: prefetched ? `${count(prefetched)} of them in workers` : "on the broker",
     running: count(sum(all, node => node.running)),
     slots: `of ${counted(sum(all, node => node.running != null && node.slots), "slot")}${scope}`,
     rate: all.some(node => node.rate != null) && rate(sum(all, node => node.rate)),

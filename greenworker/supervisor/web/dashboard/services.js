@@ -50,7 +50,7 @@ function whoseBacklog({tasks, part, key}) {
 
 function timeNeeded({seconds, is_lower_bound: isLowerBound}) {
   if (seconds == null) return "unknown";
-  return `${isLowerBound ? "at least" : "about"} ${duration(seconds)}`;
+  return isLowerBound ? atLeast(seconds) : `about ${duration(seconds)}`;
 }
 
 function whyWaiting({limit, terms, seconds, note}) {

@@ -57,13 +57,10 @@ function queueState({paused, consumers, depth}) {
   return consumers ? ["active", "good"] : ["unknown", "soft"];
 }
 
-/** Return how many of a queue's tasks have not started, on the broker and in workers. */
-const waitingIn = queue => queue.depth == null ? null : queue.depth + (queue.prefetched ?? 0);
-
 /** Unless the broker has told the age, it covers only the time for which the workers have watched the queue. */
 function oldestIn(queue) {
-  if (queue.oldest_age == null) return waitingIn(queue) ? "unknown" : "";
-  return `${queue.is_oldest_exact ? "" : "at least "}${duration(queue.oldest_age)}`;
+  if (queue.oldest_age == null) return queue.waiting ? "unknown" : "";
+  return queue.is_oldest_exact ? duration(queue.oldest_age) : atLeast(queue.oldest_age);
 }
 
 const queues = new Table("queues", {
@@ -73,7 +70,7 @@ const queues = new Table("queues", {
   columns: [
     {title: "Queue", of: queue => queue.name},
     {title: "State", of: queue => queueState(queue)[0], mark: queue => queueState(queue)[1], style: "badge"},
-    {title: "Waiting", of: waitingIn, show: count, style: "number"},
+    {title: "Waiting", of: queue => queue.waiting, show: count, style: "number"},
     {paint: drawTrend, style: "trend minor"},
     {title: "Demand", of: queue => queue.demand, show: count, style: "number wide"},
     {title: "Oldest", of: queue => queue.oldest_age, text: oldestIn, style: "number wide"},

@@ -88,6 +88,12 @@ function duration(seconds) {
   return hours < 48 ? `${hours} h` : `${Math.round(hours / 24)} days`;
 }
 
+/** Word a lower bound, which must not be rounded up. */
+function atLeast(seconds) {
+  const [size, unit] = [[86400, "days"], [3600, "h"], [60, "min"]].find(([size]) => seconds >= 2 * size) ?? [1, "s"];
+  return `at least ${Math.floor(seconds / size)} ${unit}`;
+}
+
 function relative(time) {
   const ahead = Math.round(time - latest.time);
   return !time ? "" : !ahead ? "now" : ahead > 0 ? `in ${duration(ahead)}` : `${duration(-ahead)} ago`;

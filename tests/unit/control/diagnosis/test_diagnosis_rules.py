@@ -139,7 +139,8 @@ SPENT_HOST = {**SPENT, "name": "host api:443", "terms": ["20/d in each worker"],
 
 @pytest.mark.parametrize(("slots", "kind"), [(1_000, ""), (4, "busy")])
 def test_calls_that_wait_for_a_closed_host_do_not_hang(slots, kind):
-    [found] = check_deployment(deployment(node({"a": hung(waits_for="host")}, slots=slots, limits=[SPENT_HOST])))
+    found, quota = check_deployment(deployment(node({"a": hung(waits_for="host")}, slots=slots, limits=[SPENT_HOST])))
+    assert quota.kind == "behind"
     assert (found.level, found.kind) == ("warning", kind)
     assert found.text.endswith("of host api:443 (20/d in each worker). Nothing starts for 24 h: the quota is used up")
     assert "[host]" in found.fix and "timeout" not in found.fix
@@ -282,9 +283,39 @@ def test_a_limit_is_not_blamed_for_full_slots(limit, per_second, slots, cause):
 @pytest.mark.parametrize(("is_task_rate", "cause"), [(True, "the rate_limit of a"), (False, "a host that a calls")])
 def test_full_slots_are_not_blamed_for_a_spent_quota(is_task_rate, cause):
     tasks = {"a": task(2, running=0, held_by="slots"), "other": task()}
-    vitals = node(tasks, lambda ago: 2, rate=0.0, limits=[{**SPENT, "is_task_rate": is_task_rate}])
+    vitals = node(tasks, lambda ago: 2, rate=0.0, limits=[{**SPENT, "is_task_rate": is_task_rate, "pause": 60.0}])
     [found] = check_deployment(deployment(vitals))
     assert found.kind == "late" and found.text.endswith(cause)
+
+
+DAILY = {**SPENT, "name": "rate_limit of a", "terms": ["20/d"], "is_task_rate": True, "quotas": [(10, 1), (20, 86_400)]}
+
+
+def test_a_small_backlog_behind_a_spent_quota_is_reported_once_with_all_its_tasks():
+    vitals = node({"a": task(2, running=0)}, lambda ago: 2, rate=0.0, limits=[DAILY])
+    [found] = check_deployment(deployment(vitals, limited={"q": {"a at its rate": 48}}))
+    assert found.kind == "behind"
+    assert found.text.startswith("50 task(s) of a wait for the rate_limit of a (20/d), and need at least 3 days.")
+
+
+def test_the_spent_quota_of_a_key_is_reported_without_the_key():
+    wait = {**DAILY, "has_keys": True, "key": "customer=acme"}
+    parked = [{"queue": "q", "limit": "a per argument customer", "waiting": 5, "nodes": [wait]}]
+    [found] = check_deployment(deployment(node({}), parked_keys=parked))
+    assert found.text.startswith("5 task(s) of a with one key") and "acme" not in str(found)
+
+
+def test_a_late_backlog_includes_the_tasks_that_have_left_for_their_rate():
+    vitals = node({"a": task(2, running=0, held_by="rate")}, lambda ago: 2, rate=0.0)
+    [found] = check_deployment(deployment(vitals, limited={"q": {"a at its rate": 48}}))
+    assert "is late; 50 task(s) wait" in found.text
+
+
+@pytest.mark.parametrize("seen", [{"at_once": 0}, {"at_once": 1}, {"per_minute": 3.0}])
+def test_one_refusal_gets_the_same_advice_whatever_ran_beside_it(seen):
+    swallowed = {"api:443": {"runs": {"a": 1}, "calls": 1, "bursts": 1, "refusal": "HTTP 429", **seen}}
+    [found] = check_deployment(deployment(node({}, swallowed=swallowed)))
+    assert found.fix.endswith("A single refusal does not show whether a limit would help")
 
 
 def test_backlog_in_turns_is_behind_while_another_name_has_the_turn():

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from greenworker.base.units import DAY
-from greenworker.control.diagnosis.limited import limited_backlogs
-from greenworker.control.diagnosis.model import Deployment
+from greenworker.control.diagnosis.limited import later, limited_backlogs, without_outliers
+from greenworker.control.diagnosis.model import Deployment, at_least
 from greenworker.control.diagnosis.rate_times import seconds_at_rates
 from greenworker.control.diagnosis.wire import read
 from greenworker.control.limit_waits import PastRun, pace_of
@@ -34,11 +34,11 @@ CASES = {
     "parked in turns": (backlogs(node(10, **RATE), limited={"q": {"a in turns per header t": 80}}), (90, 90)),
     "in the delay queues": (backlogs(node(10, **RATE, parked=80)), (90, 90)),
     "calls wait in the slots": (backlogs(node(started=9, pace=1), depth=91), (100, 100)),
-    "a pause comes on top": (backlogs(node(20, **RATE, pace=0.01, pause=500, pause_reason="quota")), (20, 520)),
+    "a pause comes on top": (backlogs(node(20, **RATE, pace=0.01, pause=500, pause_reason="quota")), (20, 519)),
     "one worker's own pause": (backlogs(node(20, **RATE, pause=500), node(20, **RATE)), (40, 20)),
     "only one worker knows of a shared pause": (
         backlogs(node(20, **RATE, is_shared=True, pause=500), node(20, **RATE, is_shared=True)),
-        (40, 540),
+        (40, 539),
     ),
     "nothing has finished": (backlogs(node(20)), (20, None)),
     "it waits for something else": (backlogs(node(20, **RATE, holds=False), depth=100), None),
@@ -63,6 +63,42 @@ def test_full_slots_are_named_if_they_keep_tasks_below_their_rate(busy, pace, is
     assert ("All slots are busy" in found.note, found.is_lower_bound) == (is_slowed, is_lower_bound)
 
 
+HOST = {"quotas": [(1, 1)]}
+SPENT = {"is_task_rate": True, "quotas": [(10, 1), (20, DAY)], "pause": DAY / 2, "pause_reason": "quota"}
+COUNTED = {"samples": {"q": {"a": 40}}, "depth": 40}
+BOUNDS = {  # with the time in which the last task can start at the earliest
+    "two workers, one of which has had no such task": (
+        backlogs(node(92, **HOST), nodes={"n0": ["q"], "n1": ["q"]}),
+        45,
+    ),
+    "a burst": (backlogs(node(92, **HOST, burst=50)), 42),
+    "other names may fill the queue": (backlogs(node(11, **HOST), depth=500), 10),
+    "all slots are busy": (backlogs(node(11, 4, **RATE), depth=500), 10),
+    "another worker has its quota left": (
+        backlogs(node(20, **SPENT), node(**{**SPENT, "pause": 0, "holds": False}), **COUNTED),
+        DAY + 0.85,
+    ),
+    "the sample has the whole queue": (backlogs(node(1, **SPENT), **COUNTED), 2.5 * DAY - 0.1),
+}
+
+
+@pytest.mark.parametrize("case", BOUNDS)
+def test_at_least_is_a_lower_bound(case):
+    [found], seconds = BOUNDS[case]
+    assert found.is_lower_bound and found.seconds == pytest.approx(seconds)
+
+
+def test_an_estimated_count_gives_no_lower_bound():
+    [found] = backlogs(node(1, **SPENT), depth=1_000, samples={"q": {"a": 50}})
+    assert not found.is_lower_bound and found.seconds == pytest.approx(50.5 * DAY)
+
+
+def test_a_lower_bound_is_not_raised_by_a_double_count_by_its_age_or_by_rounding():
+    [found] = without_outliers([backlogs(node(waiting, **SPENT)) for waiting in (60, 61)])
+    assert at_least(found.seconds) == "at least 2 days"
+    assert later(found, 10).seconds == found.seconds - 10
+
+
 def test_a_key_goes_at_its_own_pace_on_all_nodes_and_the_others_are_summed_up():
     wait = {"name": "order of a", "holds": True, "has_keys": True, "pace_of_all_keys": 5}
     nodes = [{**wait, "key": "c=1", "pace": 0.25, "head_age": 30}, {**wait, "pace": 0.25}]
@@ -70,7 +106,7 @@ def test_a_key_goes_at_its_own_pace_on_all_nodes_and_the_others_are_summed_up():
     key, rest = backlogs(parked_keys=parked, limited={"q": {"a in order": 400}})
     assert (key.key, key.waiting, key.seconds, key.is_lower_bound) == ("c=1", 100, 200, False)
     assert key.note == "The key's first task has been running for 30 s"
-    assert (rest.part, rest.waiting, rest.seconds, rest.is_lower_bound) == ("rest", 300, 30, True)
+    assert (rest.part, rest.waiting, rest.seconds, rest.is_lower_bound) == ("rest", 300, 30, False)
 
 
 @pytest.mark.parametrize(("waiting", "seconds"), [(500, 50), (1_001, DAY), (2_501, 2 * DAY + 50)])

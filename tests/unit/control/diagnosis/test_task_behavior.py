@@ -4,14 +4,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from greenworker.control.checkup import typical_green_run
+from greenworker.control.checkup import seems_to_wait, typical_green_run
 from greenworker.control.diagnosis.costs import CostSummary
 from greenworker.control.diagnosis.tasks import summarize_tasks
 from greenworker.control.diagnosis.workers import check_blocking
 from greenworker.execution.isolation.children.channel import Usage
 from greenworker.execution.isolation.children.measures import ChildMeasures
 from greenworker.execution.isolation.children.process import ChildProcess
-from greenworker.execution.run_times import RunTimes
+from greenworker.execution.run_times import RunTimes, TypicalRun
 from tests.support.diagnosis import summary, with_facts
 
 GREEN = {"isolation": "green", "runs": 9, "longest_block": 0.0, "typical_run": [0.1, 0.9, True]}
@@ -70,6 +70,22 @@ def test_one_rule_holds_in_both_places(runs, suits):
 def test_a_warm_up_is_not_said_to_limit_a_task_that_waits():
     assert summary(IN_CHILD, {"runs": 20, "seconds": 30, "cpu": 20}).limited_by is None
     assert "It computes" in summary(IN_CHILD | COMPUTING, {"runs": 20, "seconds": 30, "cpu": 20}).limited_by
+
+
+@pytest.mark.parametrize(
+    ("cpu", "waited", "core", "is_withheld"),
+    [(0.047, 0.146, 0.114, True), (0.047, 0.146, 0.01, False), (0.047, 5.0, 0.114, False), (0.002, 0.05, 0.02, False)],
+    ids=["large messages under load", "an idle machine", "far longer waits", "little work"],
+)
+def test_waits_that_the_load_can_explain_are_not_judged(cpu, waited, core, is_withheld):
+    costs = CostSummary(runs=1, seconds=cpu + waited + core, parts={"cpu": cpu, "core": core})
+    assert seems_to_wait(TypicalRun(cpu, waited, True), costs) == is_withheld
+
+
+def test_waits_that_the_load_can_explain_are_not_put_down_to_sleeping():
+    costs = {"runs": 6, "seconds": 6.45, "cpu": 0.29, "calls": 0.0}
+    assert "sleeping" in summary(IN_CHILD, costs).limited_by
+    assert summary(IN_CHILD, costs | {"core": 0.69}).limited_by is None
 
 
 def test_a_task_near_the_border_stays_where_it_is():
