@@ -145,7 +145,8 @@ class Holds:
             if facts[name].limiting_section:  # then that holds it
                 continue
             per_core = runs_per_core(facts[name].typical_run) or 0
-            if min(per_core, facts[name].allowed_at_once or per_core) >= MIN_GAIN * running:
+            per_core = min(per_core, facts[name].allowed_at_once or per_core)
+            if per_core >= MIN_GAIN * running:
                 hold = Hold(
                     task=name,
                     default=default,

@@ -18,6 +18,7 @@ echo "another broker: $(install celery -Q celery -b redis://127.0.0.1:7391/2) $(
 echo "the doctor: $(shown greenworker doctor -C celery -t 3) $(said 'senders.*7391/1')"
 echo "another name of the broker: $(install celery -b redis://localhost:7391/1 --environment-file .env) $(said 'reads /srv')"
 echo "another prefix: $(install celery -b redis://127.0.0.1:7391/1 --broker-global-keyprefix shop:) $(said "the service's is 'shop:'") $(said 'name the same broker')"
+echo "the doctor after it: $(shown greenworker doctor -C celery -t 3 >/dev/null; tr -s ' \n' ' ' </last | grep -c 'serializers were not checked')"
 echo "a key: $(install signed -A proj -c 2 --processes 2 --security-keys $(printf %064d 0)) $(said 'refuses it (not signed')"
 echo "left behind: $(redis-cli -p 7391 -n 1 --scan | grep -c -e greenworker.install -e '\.dead')"
 systemctl stop greenworker@celery greenworker@signed

@@ -46,6 +46,7 @@ def test_the_file_says_that_djangos_tasks_run_one_at_a_time(told: dict[str, str]
 def test_the_installation_and_the_doctor_say_what_differs(told: dict[str, str]) -> None:
     assert told["another queue"] == told["another broker"] == "69 said"
     assert told["the doctor"] == "1 said"
+    assert told["the doctor after it"] == "1"  # it does not vouch for what only the test task shows
     assert told["a second service"] == "69 said 5"
 
 

@@ -322,7 +322,8 @@ METRICS = (
         "greenworker_queue_demand_on_broker",
         "gauge",
         "The part of the demand that no worker holds. The demand is the work that more workers could share: a queue's "
-        "messages, and its prefetched, running and due tasks, unless they are paused or wait for a cluster-wide limit.",
+        "messages, and its prefetched, running and due tasks, unless they are paused or wait for a cluster-wide limit "
+        "on tasks. A backlog behind a host's limit does count.",
         ("queue",),
         _backlog("demand_on_broker"),
     ),

@@ -163,6 +163,14 @@ def test_a_task_that_has_waited_for_a_hosts_limit_is_promised_no_gain(shop):
     assert (task["limiting_section"], task["per_core"]) == (f"[host {host}]", None)
 
 
+def test_a_task_is_promised_no_more_runs_at_once_than_its_rate_allows(shop):
+    with Service(seconds=0.3).running() as host:
+        start(shop, "-P", "gevent", "-c", "20", **{"limit shop.deliver": {"rate_limit": "5/s"}})
+        run_all(shop, *[("deliver", host)] * 12)
+    report = shop.run_with_workers("doctor", "--timeout", "3s").stdout
+    assert re.search(r"shop.deliver: about \d, because its limit allows no more", report), report
+
+
 def test_a_time_limit_that_ends_the_wait_for_a_hosts_limit_gets_the_cure_and_no_more_slots(shop):
     """Only a section with a wildcard lets the backlog into the slots."""
     with Service(seconds=0.3).running() as host:

@@ -272,7 +272,8 @@ def test_each_unfinished_task_is_counted_once(
     settings = {"arguments": ["-I", "limited"], "worker": {"queues": ",".join([*sent, "later"]), "concurrency": 20}}
     (web,) = scene.start("web", http=HTTP, **settings, **limits)
     scene.start("far", **settings, **limits)
-    ids = {task: scene.send(f"limited.{task}", hosts["spent"], count=count, queue=task) for task, count in sent.items()}
+    for task, count in sent.items():
+        scene.send(f"limited.{task}", hosts["spent"], count=count, queue=task)
     for countdown in 280, 7_200:
         scene.fill("work", count=5, queue="later", countdown=countdown)
     site = Site(web)
@@ -292,7 +293,7 @@ def test_each_unfinished_task_is_counted_once(
 
     def agrees_with_the_command(status: Any) -> bool:
         listed = printed("queues")["queues"]
-        expected = {name: (each["depth"] + each["prefetched"], each["delayed"]) for name, each in listed.items()}
+        expected = {name: ((each["depth"] or 0) + each["prefetched"], each["delayed"]) for name, each in listed.items()}
         return {queue["name"]: (queue["waiting"], queue["delayed"]) for queue in status["queues"]} == expected
 
     status = site.wait("/status", lambda status: adds_up(status) and agrees_with_the_command(status))
@@ -309,8 +310,8 @@ def test_each_unfinished_task_is_counted_once(
     wait_until(lambda: any(each["text"].startswith(spent) for each in printed("doctor")["findings"]), DEADLINE)
 
     if broker != "rabbitmq":
-        head = printed("task", ids["ordered"][0])
-        assert head["due"] == pytest.approx(time.time() + 3_000, abs=300)
+        (head,) = site.wait("/tasks?state=RETRY", lambda found: found["tasks"])["tasks"]
+        assert printed("task", head["id"])["due"] == pytest.approx(time.time() + 3_000, abs=300)
 
     skip_or_fail(request, browser.missing())
     with browser.Browser(scene.folder / "browser") as page:
