@@ -37,6 +37,10 @@ from greenworker.settings.table import ROW_BY_NAME, ROWS
 
 MAX_TASKS = 500
 NOTABLE_WAIT = 0.2  # of a run, for one call under [host PATTERN]
+# Times a run's own wait for a core, for which an overloaded machine also keeps it waiting for a local server. With
+# results of 10 MB and Redis, that was measured as 1.3 to 2.2.
+LOAD_WAITS = 2.5
+MAX_LOAD_WAIT = 1.0  # seconds; a run that waits longer is taken to wait for something else
 LONG_BLOCK = 2.0  # seconds; one such block is enough
 SECRET_FLAG = re.compile(r"--[\w-]*(password|secret|token|api-key|dsn)")  # a project may add flags of its own
 
@@ -212,7 +216,10 @@ def measured_tasks(node: Node, names: Sequence[str]) -> dict[str, TaskFacts]:
 
 def seems_to_wait(run: TypicalRun | None, costs: CostSummary) -> bool:
     """Return whether it may be only the machine's load that makes a run which computes a good deal mostly wait."""
-    return run is not None and run.busy >= SHORT_RUN and behavior_of(run) == WAITS and costs.has_inflated_waits
+    if run is None or run.busy < SHORT_RUN or behavior_of(run) != WAITS:
+        return False
+    core_wait = costs.part("core") / max(1, costs.runs)
+    return costs.has_inflated_waits and run.waited < min(LOAD_WAITS * core_wait, MAX_LOAD_WAIT)
 
 
 def typical_green_run(costs: CostSummary, blocks: RunTimes) -> TypicalRun | None:

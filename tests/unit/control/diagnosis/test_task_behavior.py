@@ -74,8 +74,8 @@ def test_a_warm_up_is_not_said_to_limit_a_task_that_waits():
 
 @pytest.mark.parametrize(
     ("cpu", "waited", "core", "is_withheld"),
-    [(0.047, 0.146, 0.114, True), (0.047, 0.146, 0.01, False), (0.047, 5.0, 0.114, False), (0.002, 0.05, 0.02, False)],
-    ids=["large messages under load", "an idle machine", "far longer waits", "little work"],
+    [(0.047, 0.146, 0.114, True), (0.047, 0.146, 0.01, False), (0.2, 2.0, 1.0, False), (0.002, 0.05, 0.02, False)],
+    ids=["large messages under load", "an idle machine", "computes a tenth under load", "little work"],
 )
 def test_waits_that_the_load_can_explain_are_not_judged(cpu, waited, core, is_withheld):
     costs = CostSummary(runs=1, seconds=cpu + waited + core, parts={"cpu": cpu, "core": core})
