@@ -15,7 +15,7 @@ from pathlib import Path
 from greenworker.base.catalog import guard
 from greenworker.base.catalog.integrations import INTEGRATIONS
 from greenworker.base.resources import cpu_count
-from greenworker.control.diagnosis.behavior import COMPUTES, behavior_of
+from greenworker.control.diagnosis.behavior import COMPUTES, SHORT_RUN, WAITS, behavior_of
 from greenworker.control.diagnosis.costs import CostSummary, summarize_costs
 from greenworker.control.diagnosis.facts import ErrorGroup, NodeFacts, Setup, Tally, TaskFacts
 from greenworker.control.diagnosis.wire import read
@@ -37,6 +37,10 @@ from greenworker.settings.table import ROW_BY_NAME, ROWS
 
 MAX_TASKS = 500
 NOTABLE_WAIT = 0.2  # of a run, for one call under [host PATTERN]
+# Times a run's own wait for a core, for which an overloaded machine also keeps it waiting for a local server. With
+# results of 10 MB and Redis, that was measured as 1.3 to 2.2.
+LOAD_WAITS = 2.5
+MAX_LOAD_WAIT = 1.0  # seconds; a run that waits longer is taken to wait for something else
 LONG_BLOCK = 2.0  # seconds; one such block is enough
 SECRET_FLAG = re.compile(r"--[\w-]*(password|secret|token|api-key|dsn)")  # a project may add flags of its own
 
@@ -190,18 +194,32 @@ def _tasks(node: Node, names: Sequence[str]) -> dict[str, TaskFacts]:
 def measured_tasks(node: Node, names: Sequence[str]) -> dict[str, TaskFacts]:
     """Return where these task names run, each with its typical run, and with the limit that holds its calls back."""
     tasks: dict[str, TaskFacts] = node.vitals.isolation.tasks(names)
-    for costs in summarize_costs([node.costs.totals()]):
+    all_costs = summarize_costs([node.costs.totals()])
+    allowed = node.vitals.limit_waits.allowed_at_once(
+        {each.name: each.seconds / (each.runs or 1) for each in all_costs}
+    )
+    for costs in all_costs:
         facts = tasks.get(costs.name)
         if facts is None:
             continue
         if not facts.in_children:  # a child measures its own runs
             blocks = node.loop_watch.blocks.own_times.get(costs.name) or RunTimes()
             facts = replace(facts, typical_run=typical_green_run(costs, blocks))
+        if seems_to_wait(facts.typical_run, costs):
+            facts = replace(facts, typical_run=None)
         slowest_host = next(iter(costs.hosts), "")
         notable = NOTABLE_WAIT * costs.seconds / max(1, costs.runs)
         section = node.scheduler.statistics.host_waits.limiting_section(slowest_host, notable)
-        tasks[costs.name] = replace(facts, limiting_section=section)
+        tasks[costs.name] = replace(facts, limiting_section=section, allowed_at_once=allowed.get(costs.name))
     return tasks
+
+
+def seems_to_wait(run: TypicalRun | None, costs: CostSummary) -> bool:
+    """Return whether it may be only the machine's load that makes a run which computes a good deal mostly wait."""
+    if run is None or run.busy < SHORT_RUN or behavior_of(run) != WAITS:
+        return False
+    core_wait = costs.part("core") / max(1, costs.runs)
+    return costs.has_inflated_waits and run.waited < min(LOAD_WAITS * core_wait, MAX_LOAD_WAIT)
 
 
 def typical_green_run(costs: CostSummary, blocks: RunTimes) -> TypicalRun | None:
