@@ -14,6 +14,7 @@ runs on gevent, eventlet and native threads. A Backend adds the parts that diffe
 from __future__ import annotations
 
 import importlib
+import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
@@ -30,6 +31,15 @@ class LoopWaiter(Protocol):
         since the last ``wait``, only yield to other greenlets instead of sleeping. No other code may wait on ``fd`` or
         close it in the meantime.
         """
+
+    def wait_for_reply(self, fd: int, timeout: float) -> bool:
+        """Like ``wait``, but leave notifications for the next ``wait``. Return False only after ``timeout``."""
+        deadline = time.monotonic() + timeout
+        while not self.wait(fd, max(0.0, deadline - time.monotonic())):
+            if time.monotonic() >= deadline:
+                return False
+        self.notify()  # those waits may have consumed one
+        return True
 
     def yield_now(self) -> None:
         """Yield to the greenlets that are ready to run.

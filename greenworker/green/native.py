@@ -12,11 +12,11 @@ from types import FrameType
 from typing import Any
 
 from greenworker.base.current import context_for_thread
-from greenworker.green.base import Backend, SlotBody, SlotHandle
+from greenworker.green.base import Backend, LoopWaiter, SlotBody, SlotHandle
 from greenworker.green.patching import inherit_context_in_threads
 
 
-class NativeWaiter:
+class NativeWaiter(LoopWaiter):
     """A LoopWaiter built on poll() and an eventfd. See HubWaiter in green/shared.py for ``_notified``."""
 
     def __init__(self) -> None:

@@ -13,6 +13,8 @@ from typing import Any
 
 from greenlet import GreenletExit, getcurrent, greenlet
 
+from greenworker.green.base import LoopWaiter
+
 type RunInHub = Callable[[Callable[[], None]], object]
 
 TIME_SLICE = 0.005  # seconds before the hub gets to poll; the same as the interpreter's thread switch interval
@@ -62,7 +64,7 @@ class RunQueue:
                 reschedule(self.run)
 
 
-class HubWaiter:
+class HubWaiter(LoopWaiter):
     """Base class for green LoopWaiters: a greenlet waits until a hub callback switches back to it.
 
     Rule: ``notify`` sets ``_notified``, and ``wait`` and ``yield_now`` clear it as their very last step. While it is

@@ -6,6 +6,7 @@ socket, the hub runs and serves anything else that is registered with it, for ex
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
@@ -50,6 +51,7 @@ class HubStep(Step["WorkController"]):
         from kombu.asynchronous import set_event_loop
 
         self.hub.reset()
+        self.hub.poller = BoundedPoller(self.hub.poller)
         set_event_loop(self.hub)
 
     def stop(self, parent: WorkController) -> None:
@@ -64,13 +66,37 @@ def waiter_factory(backend: Backend, hub: Any) -> Callable[[], LoopWaiter]:
     return backend.make_waiter if hub is None else partial(KombuWaiter, hub)
 
 
-class KombuWaiter:
-    """A LoopWaiter that waits by running kombu's Hub. See HubWaiter in green/shared.py for ``_notified``."""
+class BoundedPoller:
+    """Wraps the hub's poller, so that a poll ends by the monotonic ``deadline``.
+
+    A timer in the hub cannot do that cheaply: even a cancelled one wakes the loop when it would have been due.
+    """
+
+    def __init__(self, poller: Any) -> None:
+        self.deadline = math.inf
+        self._poller = poller
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._poller, name)
+
+    def poll(self, timeout: float) -> Any:
+        time_left = max(0.0, self.deadline - time.monotonic())
+        return self._poller.poll(min(timeout, time_left))
+
+
+class KombuWaiter(LoopWaiter):
+    """A LoopWaiter that waits by running a Hub with a BoundedPoller. See green/shared.py for ``_notified``.
+
+    Rule: ``notify`` makes a system call only if that ends a wait. Each one hands the GIL to another thread. The loop
+    sets ``_wakes_on_notify`` before it reads ``_notified``, and ``notify`` does the opposite, so none is lost.
+    """
 
     def __init__(self, hub: Any) -> None:
         self._hub = hub
+        self._poller: BoundedPoller = hub.poller
         self._notified = self._readable = self._hub_ran = False
-        self._timer_deadline = 0.0  # monotonic deadline of the hub timer that interrupts the wait
+        self._wakes_on_notify = False
+        self._has_had_reply = False  # since the last ``wait``
         self._fd = -1  # the descriptor registered with the hub, kept between waits
         # ``notify`` must not write to the descriptor after it has been closed and reused.
         self._closing = threading.Lock()
@@ -78,20 +104,20 @@ class KombuWaiter:
         hub.add_reader(self._wakeup_fd, self._on_wakeup)
 
     def wait(self, fd: int, timeout: float) -> bool:
-        if fd != self._fd:
-            self._watch(fd)
-        deadline = time.monotonic() + timeout
-        self._readable = False
-        while True:
-            self._run_once(deadline)
-            if self._readable or self._notified:
-                break
-            if time.monotonic() >= deadline:
-                self._watch(-1)  # the hub would not notice if a new socket reused a closed one's descriptor
-                break
-        self._hub_ran = True
+        has_just_polled = self._has_had_reply
+        self._has_had_reply = False
+        is_readable = False
+        if not (self._notified and has_just_polled):
+            self._wakes_on_notify = True
+            is_readable = self._run_until_readable(fd, timeout)
+            self._wakes_on_notify = False
         self._notified = False
-        return self._readable
+        return is_readable
+
+    def wait_for_reply(self, fd: int, timeout: float) -> bool:
+        self._wakes_on_notify = False  # an exception may have ended the last ``wait``
+        self._has_had_reply = True
+        return self._run_until_readable(fd, timeout)
 
     def yield_now(self) -> None:
         """Run the hub once if it has not run since the last call. Threads need no explicit yield."""
@@ -101,9 +127,13 @@ class KombuWaiter:
         self._hub_ran = False
 
     def notify(self) -> None:
-        if not self._notified:
-            self._notified = True
-            self._write()
+        if self._notified:
+            return
+        self._notified = True
+        if self._wakes_on_notify:
+            with self._closing:
+                if self._wakeup_fd >= 0:
+                    os.eventfd_write(self._wakeup_fd, 1)
 
     def close(self) -> None:
         self._watch(-1)
@@ -120,25 +150,28 @@ class KombuWaiter:
             self._hub.add_reader(fd, self._on_readable)
         self._fd = fd
 
+    def _run_until_readable(self, fd: int, timeout: float) -> bool:
+        """Return whether ``fd`` is readable. With ``_wakes_on_notify``, a notification also ends the wait."""
+        if fd != self._fd:
+            self._watch(fd)
+        deadline = time.monotonic() + timeout
+        self._readable = False
+        self._hub_ran = True
+        while True:
+            if self._wakes_on_notify and self._notified:
+                self._run_once(0.0)
+            else:
+                self._run_once(deadline)
+            if self._readable or (self._wakes_on_notify and self._notified):
+                return self._readable
+            if time.monotonic() >= deadline:
+                self._watch(-1)  # the hub would not notice if a new socket reused a closed one's descriptor
+                return False
+
     def _run_once(self, deadline: float) -> None:
-        """Run one hub iteration, which returns on a wakeup or by the monotonic ``deadline``.
-
-        The hub waits until its next timer, or for one second. It runs due timers before it waits, so our timer must
-        write to the wakeup descriptor, or the hub would go on to wait for the following one.
-        """
-        now = time.monotonic()
-        if deadline <= now:
-            if not self._notified:  # otherwise the wakeup is already written
-                self._write()
-        elif not now < self._timer_deadline <= deadline:
-            self._timer_deadline = deadline
-            self._hub.call_later(deadline - now, self._write)
+        """Run one hub iteration, which returns on an event or by the monotonic ``deadline``."""
+        self._poller.deadline = deadline
         self._hub.run_once()
-
-    def _write(self) -> None:
-        with self._closing:
-            if self._wakeup_fd >= 0:
-                os.eventfd_write(self._wakeup_fd, 1)
 
     def _on_readable(self) -> None:
         self._readable = True

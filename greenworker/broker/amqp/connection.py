@@ -368,10 +368,8 @@ class AmqpConnection(pyamqp.Connection):
         has_decrypted_bytes = self._decrypted is not None and self._decrypted()
         if not has_decrypted_bytes:
             fd = self.transport.sock.fileno()
-            while not self._waiter.wait(fd, max(0.0, deadline - time.monotonic())):
-                if time.monotonic() >= deadline:  # otherwise a settlement woke us; it is written after this reply
-                    raise TimeoutError("timed out")
-            self._waiter.notify()  # this wait may have consumed a wakeup meant for the consumer loop
+            if not self._waiter.wait_for_reply(fd, timeout):  # settlements are written after this reply
+                raise TimeoutError("timed out")
         if self._decrypted is None:
             self._receive()
             return

@@ -23,7 +23,8 @@ def timed(call):
 if sys.argv[1] == "hub":
     from kombu.asynchronous import Hub
 
-    from greenworker.worker.hub import KombuWaiter
+    from greenworker.worker.hub import BoundedPoller, KombuWaiter
 
     hub = Hub()
+    hub.poller = BoundedPoller(hub.poller)
     waiter = KombuWaiter(hub)
