@@ -12,6 +12,7 @@ Rules:
 from __future__ import annotations
 
 import logging
+import math
 import pickle
 import posix
 import signal
@@ -49,6 +50,7 @@ logger = logging.getLogger(__name__)
 
 # All in seconds
 KILL_DELAY = 1.0
+ALIVE_TIME = 0.001  # after its last result; about as long as a job takes from the check to the child
 JOB_TIMEOUT = 60.0  # for a child to read its job
 EXIT_TIMEOUT = 10.0  # for worker_process_shutdown, except in a Celery project
 
@@ -82,6 +84,7 @@ class ChildProcess:
         self.names: set[str] = set()  # of the tasks that it has run
         self._services = services
         self._number = 0  # of the current or next job
+        self._done_at = -math.inf  # when its last result came (monotonic)
         self._stopped = False  # its task was told to stop
         self._is_interrupted = False  # its task was told to stop, or has had its soft time limit
         self._is_terminated = False  # its task was told to stop, and may clean up for as long as it needs
@@ -164,6 +167,7 @@ class ChildProcess:
             kind, value = self._receiver.receive()
             if kind == ReportKind.DONE:
                 self._number += 1
+                self._done_at = time.monotonic()
                 return JobResult.unflatten(*value)
             if kind == ReportKind.BODY_STARTED:
                 self._start_limits(request)
@@ -272,6 +276,8 @@ class ChildProcess:
 
     def is_alive(self) -> bool:
         """Return whether an idle child is still there. It never writes to this socket, so a read means its end."""
+        if time.monotonic() < self._done_at + ALIVE_TIME:  # the read would hand the GIL to another thread
+            return True
         try:
             return bool(posix.read(self._jobs.fileno(), 1))
         except OSError as exc:
