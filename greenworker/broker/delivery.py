@@ -94,6 +94,7 @@ class Delivery:
     ``fetched_from`` is the side queue of ``queue`` that the message came from, if any. It is requeued there too.
     ``held_for`` is the queue to which the broker has refused to move it, so that it has waited in this worker instead.
     ``on_settled`` is called, in any thread, once the settlement is in the outbox. It must not block.
+    ``pickled_envelope`` saves decoding a small message again when a child process is to run it.
     """
 
     tag: int | str
@@ -107,6 +108,7 @@ class Delivery:
     fetched_from: str = ""
     held_for: str = ""
     on_settled: Callable[[], None] | None = None
+    pickled_envelope: bytes | None = None
 
     @property
     def envelope(self) -> Envelope:

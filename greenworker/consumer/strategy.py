@@ -20,6 +20,7 @@ from greenworker.base.records import record
 from greenworker.broker.dead_letters import DeadLetters
 from greenworker.broker.delivery import Delivery
 from greenworker.errors import AppError, MalformedMessage, NotRegistered, UnsignedMessage
+from greenworker.execution.isolation.children.channel import pickle_if_small
 from greenworker.execution.ledger import Ledger
 from greenworker.execution.middleware.base import MiddlewareStack
 from greenworker.execution.request import Request, identity_of
@@ -113,6 +114,9 @@ class Intake:
         if strategy is None:
             services.dispatcher.run_in_slot(delivery, functools.partial(self._refuse_unregistered, message, delivery))
             return
+        children = services.children
+        if children is not None and message.eta is None and message.task in children.names:
+            delivery.pickled_envelope = pickle_if_small(envelope)
         try:
             strategy(message, delivery)
         except Exception as exc:  # a bug in a user's strategy or request class must not stop the loop

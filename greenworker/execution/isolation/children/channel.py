@@ -28,16 +28,30 @@ from greenworker.protocol.message import Envelope, TaskMessage
 INTERRUPT_SIGNAL = signal.SIGRTMAX - 2  # not SIGUSR1 or SIGUSR2, for which tasks install their own handlers
 LENGTH = struct.Struct("Q")
 CHUNK_BYTES = 65_536
+MAX_KEPT_BYTES = 2_048  # of an envelope that is pickled while its task still waits
 MAX_ERROR_DEPTH = 4  # of exceptions within exceptions that are taken apart
 
 _envelope_values = attrgetter(*(each.name for each in fields(Envelope)))
+
+
+def pickle_if_small(envelope: Envelope) -> bytes | None:
+    """Return what ``Job.flatten`` takes in place of ``envelope``, or None if that is not worth its memory."""
+    if len(envelope.body) > MAX_KEPT_BYTES:
+        return None
+    try:
+        data = pickle.dumps(_envelope_values(envelope))
+    except Exception:  # a header may have a type of the project's. The task's slot gets the same error, and reports it
+        return None
+    if len(data) > MAX_KEPT_BYTES:
+        return None
+    return data
 
 
 class Job(NamedTuple):
     """A task for a child to run. ``number`` counts the child's jobs, and ``state`` comes from ``Handoff.export``."""
 
     number: int
-    envelope: Envelope
+    envelope: Any  # an Envelope. Before ``flatten``, it may also be the result of ``pickle_if_small``
     message: TaskMessage | None  # only if a custom strategy may have changed it
     route: tuple[str, str, str, bool, str]  # the delivery's queue, exchange, routing key, redelivered and fetched_from
     acks_late: bool
@@ -48,10 +62,14 @@ class Job(NamedTuple):
     def flatten(self) -> tuple[Any, ...]:
         """Return it as plain tuples. Pickle looks up each class on both sides, which takes longer than all the rest."""
         number, envelope, *rest = self
-        return number, _envelope_values(envelope), rest
+        if isinstance(envelope, Envelope):
+            envelope = _envelope_values(envelope)
+        return number, envelope, rest
 
     @classmethod
-    def unflatten(cls, number: int, envelope: tuple[Any, ...], rest: list[Any]) -> Job:
+    def unflatten(cls, number: int, envelope: Any, rest: list[Any]) -> Job:
+        if isinstance(envelope, bytes):
+            envelope = pickle.loads(envelope)
         return cls(number, Envelope(*envelope), *rest)
 
 

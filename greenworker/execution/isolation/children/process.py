@@ -154,7 +154,7 @@ class ChildProcess:
         is_paused = False
         job = Job(
             self._number,
-            delivery.envelope,
+            delivery.pickled_envelope or delivery.envelope,
             request.message if request.task.Strategy else None,
             (delivery.queue, delivery.exchange, delivery.routing_key, delivery.redelivered, delivery.fetched_from),
             request.acks_late,
