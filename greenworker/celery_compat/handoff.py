@@ -12,6 +12,7 @@ import multiprocessing.util
 import signal
 import threading
 from dataclasses import fields
+from datetime import datetime
 from operator import attrgetter
 from time import monotonic
 from typing import Any, NamedTuple, cast
@@ -21,6 +22,7 @@ from celery.app.defaults import DEFAULTS
 from celery.worker.request import Request as BaseRequest
 
 from greenworker.base.gc_threshold import restore_gc_threshold
+from greenworker.broker.results.record import Record
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.fast_path import count_accepted
 from greenworker.celery_compat.requests import CeleryRequest, CeleryTask, TraceState, exception_info
@@ -33,6 +35,7 @@ from greenworker.execution.isolation.children.handoff import Handoff
 from greenworker.execution.outcome import Failed, Outcome, Rejected, Revoked, Succeeded
 from greenworker.execution.request import Request
 from greenworker.protocol.display import RemoteValue, bounded_repr
+from greenworker.protocol.results import ResultMeta
 
 logger = logging.getLogger(__name__)
 
@@ -46,11 +49,15 @@ class Failure(NamedTuple):
     traceback: str
 
 
-# What running a task has left in the child: the fields of its TraceState, the calls to Celery's Request, and the repr
-# and type name of its return value. Plain tuples, because pickling two classes took a fifth of an empty task's time.
-type TraceReport = tuple[tuple[Any, ...], list[tuple[str, tuple[Any, ...]]], tuple[str, str] | None]
+# What running a task has left in the child: the fields of its TraceState, its flattened record, the calls to Celery's
+# Request, and the repr and type name of its return value. Plain tuples, because pickling two classes took a fifth of an
+# empty task's time.
+type TraceReport = tuple[tuple[Any, ...], FlatRecord | None, list[tuple[str, tuple[Any, ...]]], tuple[str, str] | None]
+type FlatRecord = tuple[dict[str, Any], list[Any]]  # the fields of its ResultMeta, and its other fields
 
 _trace_values = attrgetter(*(each.name for each in fields(TraceState)))
+_record_values = attrgetter(*(each.name for each in fields(Record)))
+_META_NAMES = [each.name for each in fields(ResultMeta)]
 
 
 class RecordingRequest(BaseRequest):  # type: ignore[misc]
@@ -121,8 +128,10 @@ class CeleryHandoff(Handoff):
             request.revoke_reporter.join()  # it takes no longer than the slot would need for the same writes
         if state is None:
             return outcome
-        values, calls, returned = state
+        values, record, calls, returned = state
         trace = request.trace = TraceState(*values)
+        if record is not None:
+            trace.record = _unflatten_record(*record)
         for name, args in calls:
             args = tuple(exception_info(*each) if isinstance(each, Failure) else each for each in args)  # noqa: PLW2901
             if name != "on_success":
@@ -169,7 +178,23 @@ class CeleryHandoff(Handoff):
             returned = bounded_repr(outcome.value), type(outcome.value).__name__
             outcome = Succeeded(None)
         calls = request.celery.calls if request.has_celery_request else []
-        return outcome, (_trace_values(request.trace), calls, returned)
+        record = None
+        if request.trace.record is not None:
+            record = _flatten_record(request.trace.record)
+            request.trace.record = None
+        return outcome, (_trace_values(request.trace), record, calls, returned)
+
+
+def _flatten_record(record: Record) -> FlatRecord:
+    meta, *rest = _record_values(record)
+    meta_fields = {name: getattr(meta, name) for name in _META_NAMES}
+    meta_fields["date_done"] = meta.date_done.isoformat()
+    return meta_fields, rest
+
+
+def _unflatten_record(meta_fields: dict[str, Any], rest: list[Any]) -> Record:
+    meta_fields["date_done"] = datetime.fromisoformat(meta_fields["date_done"])
+    return Record(ResultMeta(**meta_fields), *rest)
 
 
 def _report_terminated(request: CeleryRequest, outcome: Revoked) -> None:

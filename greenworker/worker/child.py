@@ -26,7 +26,7 @@ from types import FrameType
 from typing import Any
 
 from greenworker.base.current import CURRENT
-from greenworker.base.observations import CallObservation, Earlier, Observation, is_routine
+from greenworker.base.observations import CallObservation, Observation, is_routine
 from greenworker.base.resources import is_listening, own_sockets, resident_bytes
 from greenworker.base.stopwatch import Stopwatch
 from greenworker.broker.delivery import Delivery
@@ -36,6 +36,7 @@ from greenworker.execution.coroutines import MainThreadRunner
 from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.isolation.children.channel import (
     INTERRUPT_SIGNAL,
+    FlatStep,
     FunctionCall,
     Job,
     JobResult,
@@ -44,6 +45,7 @@ from greenworker.execution.isolation.children.channel import (
     ReportKind,
     Usage,
     dumps_with_errors,
+    flatten_step,
     frame,
 )
 from greenworker.execution.isolation.children.fork_server import ForkServer, flush_streams
@@ -156,7 +158,7 @@ class ChildWorker:
         self._interrupter = MainInterrupter(backend)  # a task may use gevent or eventlet itself
         self._main_thread = threading.get_native_id()  # a task goes on while another of its threads waits
         self._current: ChildRun | None = None
-        self._held_steps: list[tuple[CallObservation, float]] = []  # of calls; guarded by ``_send_lock``
+        self._held_steps: list[FlatStep] = []  # of calls; guarded by ``_send_lock``
         self._held_for = 0  # the number of their job
         self._is_paused = self._has_long_jobs = False
         self._cpu_wait = 0.0  # at the end of the last job that was not short
@@ -367,14 +369,14 @@ class ChildWorker:
             if number != self._held_for or len(self._held_steps) >= MAX_HELD_STEPS:
                 self._write(b"")
             self._held_for = number
-            self._held_steps.append((step, time.monotonic()))
+            self._held_steps.append(flatten_step(step, time.monotonic()))
 
     def _write(self, data: bytes) -> None:
         """Write the steps that are held back, and then ``data``."""
         # If the worker has died, this process is about to be killed. Until then, an error here would fail its task.
         with self._send_lock, suppress(ConnectionError):
             if self._held_steps:
-                report = int(ReportKind.OBSERVED), (self._held_for, Earlier(self._held_steps))
+                report = int(ReportKind.HELD_STEPS), (self._held_for, self._held_steps)
                 self._held_steps = []
                 data = frame(pickle.dumps(report)) + data
             if data:

@@ -20,6 +20,7 @@ from dataclasses import fields
 from operator import attrgetter
 from typing import Any, NamedTuple
 
+from greenworker.base.observations import BodyEnded, CallEnded, CallObservation, CallStarted, Connecting, Earlier
 from greenworker.base.stopwatch import Breakdown
 from greenworker.execution.outcome import Outcome, Succeeded
 from greenworker.protocol.display import RemoteValue, bounded_repr, safe_str
@@ -31,6 +32,7 @@ CHUNK_BYTES = 65_536
 MAX_KEPT_BYTES = 2_048  # of an envelope that is pickled while its task still waits
 MAX_ERROR_DEPTH = 4  # of exceptions within exceptions that are taken apart
 
+_STEP_CLASSES = Connecting, CallStarted, CallEnded, BodyEnded
 _envelope_values = attrgetter(*(each.name for each in fields(Envelope)))
 
 
@@ -94,6 +96,7 @@ class ReportKind(enum.IntEnum):
     RESUMED = 8  # with the seconds that the body has had so far
     SUCCESSOR_SENT = 9  # the task has sent its retry or replacement, so it is not lost if the worker dies
     HANDLING = 10  # the project's handler for SIGTERM has taken a termination, so the task may go on
+    HELD_STEPS = 11  # with the job's number and a list of what ``flatten_step`` returns
 
 
 class Usage(NamedTuple):
@@ -127,6 +130,19 @@ class JobResult(NamedTuple):
         if outcome is None:
             outcome = Succeeded(None)
         return cls(outcome, state, Usage(*usage), retire, breakdown and Breakdown(*breakdown))
+
+
+type FlatStep = tuple[int, tuple[Any, ...], float]
+
+
+def flatten_step(step: CallObservation, at: float) -> FlatStep:
+    """Return a step of a call, with its monotonic time. See ``Job.flatten``."""
+    return _STEP_CLASSES.index(type(step)), tuple(step), at
+
+
+def unflatten_steps(steps: list[FlatStep]) -> Earlier:
+    """Return the observation that these steps make up."""
+    return Earlier([(_STEP_CLASSES[kind](*values), at) for kind, values, at in steps])
 
 
 def frame(data: bytes) -> bytes:

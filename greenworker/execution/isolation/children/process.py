@@ -38,6 +38,7 @@ from greenworker.execution.isolation.children.channel import (
     ReportKind,
     Usage,
     frame,
+    unflatten_steps,
 )
 from greenworker.execution.isolation.children.fork_server import ForkServer, kill_group
 from greenworker.execution.isolation.children.handoff import Handoff, handoff_failure
@@ -216,7 +217,10 @@ class ChildProcess:
         elif kind == ReportKind.STACK:
             _, self.stack, self.thread_stacks = value
         elif (report := current_report()) is not None:
-            report(value[1])
+            _, seen = value
+            if kind == ReportKind.HELD_STEPS:
+                seen = unflatten_steps(seen)
+            report(seen)
 
     def _start_limits(self, request: Request, used: float = 0.0) -> None:
         soft, hard = request.soft_time_limit, request.time_limit
