@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from types import BuiltinFunctionType
 from typing import Any
 
 from greenworker.base.clock import Clock, Timer, TimerEntry
@@ -306,4 +307,6 @@ def discard_pending_throws() -> None:
     This discards any exception that was thrown at the preceding code but has not arrived yet. It would otherwise be
     raised in the code that follows.
     """
-    time.sleep(0)
+    # Without the patches there is no loop to yield to, and the kernel would let the thread sleep for 50 us.
+    if not isinstance(time.sleep, BuiltinFunctionType):
+        time.sleep(0)
