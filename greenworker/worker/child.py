@@ -58,7 +58,7 @@ from greenworker.execution.outcome import Requeued, Revoked, Succeeded
 from greenworker.execution.request import Move, Request
 from greenworker.green import native
 from greenworker.green.backends import is_patched
-from greenworker.green.cpu_wait import CoreWait, cpu_wait
+from greenworker.green.cpu_wait import CoreWait, OwnCpuWait
 from greenworker.green.forking import MainInterrupter
 from greenworker.green.patching import call_when_imported
 from greenworker.green.stacks import thread_stack, with_coroutine
@@ -161,6 +161,7 @@ class ChildWorker:
         self._held_steps: list[FlatStep] = []  # of calls; guarded by ``_send_lock``
         self._held_for = 0  # the number of their job
         self._is_paused = self._has_long_jobs = False
+        self._read_cpu_wait = OwnCpuWait().read
         self._cpu_wait = 0.0  # at the end of the last job that was not short
         self._cpu_at_start = 0.0  # of the current job
         self._budget = timing_budget(settings)
@@ -262,12 +263,12 @@ class ChildWorker:
         run = request.run = self._current = ChildRun(self, job, request)
         hooks = self._middleware.new
         if self._has_long_jobs:  # the wait for a CPU between two jobs is part of neither
-            self._cpu_wait = cpu_wait()
+            self._cpu_wait = self._read_cpu_wait()
         request.started_at = time.monotonic()
         self._cpu_at_start = time.process_time()
         self._on_signal(INTERRUPT_SIGNAL, None)  # the worker may have stopped the task before it arrived
         if self._app.settings.worker.time_breakdown and self._budget.admit(request.message.task, request.started_at):
-            request.stopwatch = Stopwatch(self._cpu_time, CoreWait().take)
+            request.stopwatch = Stopwatch(self._cpu_time, CoreWait(self._read_cpu_wait).take)
         outcome = self._executor.execute(request, run, hooks)
         breakdown = None
         if request.stopwatch is not None:
@@ -282,7 +283,7 @@ class ChildWorker:
         core_wait = 0.0
         self._has_long_jobs = seconds > SHORT_RUN
         if self._has_long_jobs:  # on a busy machine, a task that computes would otherwise seem to wait
-            before, self._cpu_wait = self._cpu_wait, cpu_wait()
+            before, self._cpu_wait = self._cpu_wait, self._read_cpu_wait()
             core_wait = self._cpu_wait - before
         usage = Usage(seconds, self._cpu_time(), core_wait, queries)
         retire = not isinstance(run.interrupted, self._executor.soft_limit_error | None)
@@ -299,7 +300,7 @@ class ChildWorker:
         if run is None or self._is_paused or threading.get_native_id() != self._main_thread:
             yield
             return
-        began, cpu, core_wait = time.monotonic(), time.process_time(), cpu_wait()
+        began, cpu, core_wait = time.monotonic(), time.process_time(), self._read_cpu_wait()
         if run.limits_started_at is not None:
             self.send(ReportKind.PAUSED)
         try:
@@ -310,7 +311,7 @@ class ChildWorker:
             seconds = time.monotonic() - began
             run.subject.started_at += seconds
             self._cpu_at_start += time.process_time() - cpu
-            self._cpu_wait += cpu_wait() - core_wait
+            self._cpu_wait += self._read_cpu_wait() - core_wait
             if run.subject.stopwatch is not None:
                 run.subject.stopwatch.leave_out(seconds)
             if run.limits_started_at is not None:
