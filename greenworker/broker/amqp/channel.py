@@ -26,7 +26,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from amqp.exceptions import ChannelError, FrameSyntaxError
-from amqp.spec import Basic, Channel
+from amqp.spec import Basic
 
 from greenworker.broker.amqp.codec import PropertyDecoder
 from greenworker.broker.amqp.connection import AmqpConnection
@@ -41,8 +41,6 @@ UNREADABLE = (struct.error, IndexError, ValueError, FrameSyntaxError, RecursionE
 
 _METHOD_FRAME = struct.Struct(">BHIHHQBB")  # frame header, class and method, delivery tag, bits, frame end
 _METHOD_BYTES = 13  # the size of its payload: class (2), method (2), delivery tag (8) and bits (1)
-_FLOW_FRAME = struct.Struct(">BHIHH?B")  # frame header, class and method, whether the flow is active, frame end
-_FLOW_BYTES = 5  # the size of its payload
 _BASIC = 60  # the id of the class "basic" in AMQP 0-9-1
 _ACK_METHOD = 80  # the id of basic.ack
 _NACK_METHOD = 120  # the id of basic.nack
@@ -294,14 +292,8 @@ class _BaseChannel:
         receiver.channels.append(self)
 
     def round_trip(self, frames: bytes) -> None:
-        """Write ``frames``, and wait until the broker has processed everything written to this channel.
-
-        channel.flow is the cheapest method that has a reply, and changes nothing. py-amqp's ``flow`` would encode it
-        each time and need a write of its own, which nearly every task in a child process would pay for.
-        """
-        flow = _FLOW_FRAME.pack(1, self._id, _FLOW_BYTES, *Channel.Flow, True, _FRAME_END)
-        self._receiver.connection.write(frames + flow)
-        self._channel.wait(Channel.FlowOk)
+        """Write ``frames``, and wait until the broker has processed everything written to this channel."""
+        self._receiver.connection.round_trip(self._id, frames)
 
     def abandon(self) -> None:
         """Close the channel, which makes the broker requeue its unsettled messages."""

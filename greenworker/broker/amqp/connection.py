@@ -5,7 +5,8 @@ py-amqp.
 
 Invariants (breaking any of them has killed a connection):
 
-* Every frame that is not a delivery to one of our consumers goes unchanged to py-amqp's ``on_inbound_frame``.
+* Every frame goes unchanged to py-amqp's ``on_inbound_frame``, except deliveries to our consumers and the replies to
+  ``round_trip``.
 * One call of the reader handles at most one such ordinary method, because py-amqp's ``wait`` checks for its reply after
   each call. A reader that continued past a reply would lose it, and the connection would die of a missed heartbeat. The
   reader continues only after fast-path deliveries.
@@ -58,6 +59,9 @@ _METHOD = 1  # the type of the frame that begins a delivery
 _CONTENT_HEADER = 2  # the type of its second frame, which has the size of the body and the properties
 _BODY = 3  # the type of its remaining frames
 _BASIC_DELIVER = b"\0\x3c\0\x3c"  # class 60 and method 60, with which the payload of basic.deliver begins
+_FLOW_OK = b"\0\x14\0\x15"  # likewise for channel.flow-ok: class 20 and method 21
+_FLOW_FRAME = struct.Struct(">BHIHH?B")  # frame header, class and method, whether the flow is active, frame end
+_FLOW_BYTES = 5  # the size of its payload
 _FRAME_END = 0xCE  # the last byte of every frame
 _HEARTBEAT = b"\x08\0\0\0\0\0\0\xce"  # a whole frame: type 8, on channel 0, without a payload
 
@@ -172,6 +176,7 @@ class AmqpConnection(pyamqp.Connection):
         self._waiter = waiter
         self._init_args = args, kwargs.copy()
         self._partial: dict[int, _PartialDelivery] = {}
+        self._flow_channel: int | None = None  # the channel on which ``round_trip`` waits for its reply
         self._data = b""
         self._at = 0  # offset of the first unhandled byte in _data
         self._heartbeat_at = 0.0  # when keep_alive sends the next heartbeat (monotonic)
@@ -270,6 +275,18 @@ class AmqpConnection(pyamqp.Connection):
                 heartbeats.finish()
             self.transport.write(data)
         self.bytes_sent += 1
+
+    def round_trip(self, channel_id: int, frames: bytes) -> None:
+        """Write ``frames``, and wait until the broker has processed everything written to that channel.
+
+        channel.flow is the cheapest method that has a reply, and changes nothing. It bypasses py-amqp, because nearly
+        every task in a child process would pay for its encoding, its dispatch and a write of its own.
+        """
+        flow = _FLOW_FRAME.pack(_METHOD, channel_id, _FLOW_BYTES, *spec.Channel.Flow, True, _FRAME_END)
+        self._flow_channel = channel_id
+        self.write(frames + flow)
+        while self._flow_channel is not None:
+            self.drain_events()
 
     def _on_blocked(self) -> None:
         self.blocked = True
@@ -454,6 +471,9 @@ class AmqpConnection(pyamqp.Connection):
                 is_delivery = kind == _METHOD and data.startswith(_BASIC_DELIVER, start)
                 if is_delivery and self._begin_delivery(channel_id, data, start, end):
                     continue
+                if channel_id == self._flow_channel and kind == _METHOD and data.startswith(_FLOW_OK, start):
+                    self._flow_channel = None
+                    return True
                 if self.on_inbound_frame((kind, channel_id, data[start:end])):
                     return True
             has_input_moved = self._data is not data or self._at != at
