@@ -47,7 +47,8 @@ FILL_ROUNDS = 16  # with early acks, this many round trips to the broker fill an
 INTERVAL = 0.02  # seconds between updates
 FILL_INTERVAL = 0.003  # the same while a pacer that pulls lets a pool fill
 SLOW_INTERVAL = 0.25  # seconds between updates while the pool is full, and between reviews of the held tasks
-REVIEW_COST = 1e-5  # seconds added to that interval for each task in the worker, since a review counts them
+FULL_POOL_WAIT = 0.5  # seconds for which both may be put off while the pool is full and nothing else wakes the loop
+REVIEW_COST = 1e-5  # seconds added to SLOW_INTERVAL for each task in the worker, since a review counts them
 MIN_POLL = 0.001  # seconds; with ``disable_prefetch``, the shortest wait before the loop looks for a free slot again
 
 # The count shrinks rarely, and only by much, because each change takes round trips on RabbitMQ.
@@ -214,6 +215,7 @@ class Pacing:
         self._limits: dict[str, int] = {}  # of the queues, as the source has them
         self._needs_review = parts.services.fair is not None
         self._ends_with_backlog = False  # the last plan must be replaced as soon as no task waits
+        self._is_searching = False  # the last review's searches have more to find
         self._due_at = 0.0  # when the count is next updated (monotonic)
         self._review_at = 0.0  # when the held tasks are next reviewed (monotonic)
         self._had_room_at = 0.0  # when a message could last have started at once (monotonic)
@@ -273,13 +275,14 @@ class Pacing:
         """Update the prefetch of ``source`` if that is due. Return the seconds that the loop may wait."""
         now = self._parts.services.clock.monotonic()
         wait = self._due_at - now
+        is_pool_full = self._parts.pool.pending and self._parts.pool.free_slots <= 0
         if self._pacer is None:
             wait = math.inf
         elif wait <= 0:
             wait = self._pacer.update(now, self._load(source), self._prefetch.base)
             self._due_at = now + self._pacer.interval
             self._prefetch.pace(source, self._pacer.count)
-        elif self._parts.pool.pending and self._parts.pool.free_slots <= 0:
+        elif is_pool_full:
             wait = SLOW_INTERVAL  # nothing could start, so the update that was skipped is not worth a wake-up
 
         if self._ends_with_backlog and not self._parts.pool.pending:
@@ -292,6 +295,8 @@ class Pacing:
 
         if self._disabled:
             return self._wait_without_prefetch(wait, now)
+        if is_pool_full and not self._is_searching:
+            return max(wait, FULL_POOL_WAIT)  # the ack that comes with each task's start or end wakes the loop anyway
         return wait
 
     def _wait_without_prefetch(self, wait: float, now: float) -> float:
@@ -347,7 +352,8 @@ class Pacing:
         self._apply_limits(source, plan)
         self._return_tasks(plan)
         has_more = [_search(source, search, self._look_ahead) for search in plan.searches]  # a list, so that all run
-        if any(has_more):
+        self._is_searching = any(has_more)
+        if self._is_searching:
             self._review_at = now + INTERVAL + REVIEW_COST * len(services.ledger)
 
     def _backlogs(self) -> list[Backlog]:
