@@ -29,6 +29,11 @@ def test_early_wakeups_do_not_shorten_next_wait(pool: str) -> None:
 
 
 @rare_case
+def test_wait_for_reply_leaves_wakeups_for_the_next_wait(pool: str) -> None:
+    waiter_scene(pool, load_program("green_waiter/reply"))
+
+
+@rare_case
 def test_constant_wakeups_starve_neither_socket_nor_other_threads(pool: str) -> None:
     waiter_scene(pool, load_program("green_waiter/constant_wakeups"))
 

@@ -1,4 +1,4 @@
-"""Exceptions keep their class name and text on their way from a child process to the worker."""
+"""Jobs and reports survive their way between a worker and a child, and exceptions keep their class name and text."""
 
 import io
 import pickle
@@ -7,8 +7,18 @@ from dataclasses import dataclass
 
 import pytest
 
+from greenworker.base.observations import BodyEnded, CallEnded, CallStarted, Connecting
 from greenworker.errors import Retry
-from greenworker.execution.isolation.children.channel import Receiver, dumps_with_errors, frame
+from greenworker.execution.isolation.children.channel import (
+    Job,
+    Receiver,
+    dumps_with_errors,
+    flatten_step,
+    frame,
+    pickle_if_small,
+    unflatten_steps,
+)
+from greenworker.protocol.message import Envelope
 
 
 class FormattingError(Exception):
@@ -73,3 +83,24 @@ def test_fragmented_messages_are_reassembled():
     assert [receiver.receive(), receiver.receive()] == ["one", "two"]
     with pytest.raises(EOFError):
         receiver.receive()
+
+
+@pytest.mark.parametrize(
+    ("body", "header", "is_kept"), [(b"[]", "a", True), (b"x" * 3_000, "a", False), (b"[]", "a" * 3_000, False)]
+)
+def test_only_a_small_envelope_is_pickled_ahead_and_each_reaches_the_child(body, header, is_kept):
+    envelope = Envelope(body, "application/json", "utf-8", {"tenant": header}, {"priority": 3})
+    pickled = pickle_if_small(envelope)
+    job = Job(1, pickled or envelope, None, ("q", "", "q", False, ""), acks_late=False, has_limits=False, state=None)
+    assert (pickled is not None) == is_kept
+    assert Job.unflatten(*pickle.loads(pickle.dumps(job.flatten()))).envelope == envelope
+
+
+def test_an_envelope_that_cannot_be_pickled_is_left_to_its_slot():
+    assert pickle_if_small(Envelope(b"[]", None, None, {"lock": threading.Lock()}, {})) is None
+
+
+def test_held_steps_keep_their_classes_and_times():
+    steps = [Connecting(is_finished=True), CallStarted(1, "a:80"), CallEnded(1, status=200), BodyEnded(1)]
+    earlier = unflatten_steps([flatten_step(step, 7.0) for step in steps])
+    assert [(type(step), step, at) for step, at in earlier.steps] == [(type(step), step, 7.0) for step in steps]
