@@ -164,7 +164,7 @@ class ChildWorker:
         self._read_cpu_wait = OwnCpuWait().read
         self._cpu_wait = 0.0  # at the end of the last job that was not short
         self._cpu_at_start = 0.0  # of the current job
-        self._budget = timing_budget(settings)
+        self._budget = timing_budget(settings, is_child=True)
         signal.signal(INTERRUPT_SIGNAL, self._on_signal)
 
         if not (has_native_pool(settings) or is_patched()):  # as in green threads

@@ -528,9 +528,9 @@ def _task_costs(worker: WorkController) -> TaskCosts:
     return TaskCosts(switch_timer, worker.timer, timing_budget(worker.settings))
 
 
-def timing_budget(settings: Settings) -> TimingBudget:
+def timing_budget(settings: Settings, *, is_child: bool = False) -> TimingBudget:
     """Return the budget of one process. The history shows the parts of each run, so with it all are timed."""
-    return TimingBudget(is_unlimited=has_history(settings))
+    return TimingBudget(is_unlimited=has_history(settings), is_child=is_child)
 
 
 def _prefetch_bytes(settings: Settings) -> int:

@@ -22,8 +22,10 @@ FIRST_SAMPLES = 5  # a task name has too few until it has had these
 SAMPLE_LIFETIME = 15.0  # seconds; it also has too few if its last one is older
 REFILL_INTERVAL = 0.1  # seconds; reading the CPU time is a system call
 # In seconds of CPU time
-RESERVE = 0.02  # the most that can be saved. A process begins with it, for the CPU time of its start
+RESERVE = 0.02  # the most that can be saved. A worker begins with it, for the CPU time of its start
 DEBT_SCALE = 0.01  # each such debt lowers the chance of a run to about a third
+# In place of the first credit and of DEBT_SCALE. A child has not paid for a start, and has no bursts of runs.
+CHILD_ADVANCE = 0.001
 DEPOSIT = 0.0002  # held for a run until its cost is known, or a batch of a thousand would all be timed
 
 _random = Random().random  # not the project's generator, which may have a fixed seed
@@ -40,12 +42,18 @@ class _Samples:
 class TimingBudget:
     """The CPU time that one process may spend on timing. It takes no lock: a race at worst loses one run's cost."""
 
-    def __init__(self, *, is_unlimited: bool = False, cpu_clock: Callable[[], float] = time.process_time) -> None:
+    def __init__(
+        self, *, is_unlimited: bool = False, is_child: bool = False, cpu_clock: Callable[[], float] = time.process_time
+    ) -> None:
         self._is_unlimited = is_unlimited
         self._cpu_clock = cpu_clock
         self._samples: dict[str, _Samples] = {}  # no more than there are registered tasks
-        self._usual_credit = RESERVE
-        self._max_credit = RESERVE
+        self._debt_scale = DEBT_SCALE
+        first_credit = RESERVE
+        if is_child:
+            self._debt_scale = first_credit = CHILD_ADVANCE
+        self._usual_credit = first_credit
+        self._max_credit = first_credit
         self._cpu_time = cpu_clock()
         self._refill_at = -math.inf
 
@@ -56,7 +64,7 @@ class TimingBudget:
         samples = self._samples.get(name)
         if samples is None:  # its first run shows which parts can be measured
             samples = self._samples[name] = _Samples()
-        elif not self._is_unlimited and _random() > math.exp(self._usual_credit / DEBT_SCALE):
+        elif not self._is_unlimited and _random() > math.exp(self._usual_credit / self._debt_scale):
             has_too_few = samples.count < FIRST_SAMPLES or now > samples.started_at + SAMPLE_LIFETIME
             if not has_too_few or self._max_credit <= 0:
                 return False

@@ -44,6 +44,13 @@ def test_a_name_that_is_dear_to_time_gets_the_usual_share_at_a_low_rate_too():
     assert process.spent / process.cpu == pytest.approx(USUAL_SHARE, rel=0.1)
 
 
+def test_a_child_keeps_to_the_largest_share_within_its_first_hundred_runs():
+    process = Process(is_child=True)
+    timed = [process.run("webhook", cpu=0.004, cost=0.0001) for _ in range(100)]
+    assert all(timed[:5])
+    assert process.spent / process.cpu < MAX_SHARE
+
+
 def test_every_run_is_timed_if_that_is_cheap():
     process = Process()
     assert all(process.run("report", cpu=0.1, cost=0.0001) for _ in range(1_000))
