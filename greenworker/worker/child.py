@@ -26,7 +26,7 @@ from types import FrameType
 from typing import Any
 
 from greenworker.base.current import CURRENT
-from greenworker.base.observations import CallObservation, Earlier, Observation, is_routine
+from greenworker.base.observations import CallObservation, Observation, is_routine
 from greenworker.base.resources import is_listening, own_sockets, resident_bytes
 from greenworker.base.stopwatch import Stopwatch
 from greenworker.broker.delivery import Delivery
@@ -36,6 +36,7 @@ from greenworker.execution.coroutines import MainThreadRunner
 from greenworker.execution.executor import BODY_CALLER_FILES
 from greenworker.execution.isolation.children.channel import (
     INTERRUPT_SIGNAL,
+    FlatStep,
     FunctionCall,
     Job,
     JobResult,
@@ -44,6 +45,7 @@ from greenworker.execution.isolation.children.channel import (
     ReportKind,
     Usage,
     dumps_with_errors,
+    flatten_step,
     frame,
 )
 from greenworker.execution.isolation.children.fork_server import ForkServer, flush_streams
@@ -56,7 +58,7 @@ from greenworker.execution.outcome import Requeued, Revoked, Succeeded
 from greenworker.execution.request import Move, Request
 from greenworker.green import native
 from greenworker.green.backends import is_patched
-from greenworker.green.cpu_wait import CoreWait, cpu_wait
+from greenworker.green.cpu_wait import CoreWait, OwnCpuWait
 from greenworker.green.forking import MainInterrupter
 from greenworker.green.patching import call_when_imported
 from greenworker.green.stacks import thread_stack, with_coroutine
@@ -156,12 +158,13 @@ class ChildWorker:
         self._interrupter = MainInterrupter(backend)  # a task may use gevent or eventlet itself
         self._main_thread = threading.get_native_id()  # a task goes on while another of its threads waits
         self._current: ChildRun | None = None
-        self._held_steps: list[tuple[CallObservation, float]] = []  # of calls; guarded by ``_send_lock``
+        self._held_steps: list[FlatStep] = []  # of calls; guarded by ``_send_lock``
         self._held_for = 0  # the number of their job
         self._is_paused = self._has_long_jobs = False
+        self._read_cpu_wait = OwnCpuWait().read
         self._cpu_wait = 0.0  # at the end of the last job that was not short
         self._cpu_at_start = 0.0  # of the current job
-        self._budget = timing_budget(settings)
+        self._budget = timing_budget(settings, is_child=True)
         signal.signal(INTERRUPT_SIGNAL, self._on_signal)
 
         if not (has_native_pool(settings) or is_patched()):  # as in green threads
@@ -260,12 +263,12 @@ class ChildWorker:
         run = request.run = self._current = ChildRun(self, job, request)
         hooks = self._middleware.new
         if self._has_long_jobs:  # the wait for a CPU between two jobs is part of neither
-            self._cpu_wait = cpu_wait()
+            self._cpu_wait = self._read_cpu_wait()
         request.started_at = time.monotonic()
         self._cpu_at_start = time.process_time()
         self._on_signal(INTERRUPT_SIGNAL, None)  # the worker may have stopped the task before it arrived
         if self._app.settings.worker.time_breakdown and self._budget.admit(request.message.task, request.started_at):
-            request.stopwatch = Stopwatch(self._cpu_time, CoreWait().take)
+            request.stopwatch = Stopwatch(self._cpu_time, CoreWait(self._read_cpu_wait).take)
         outcome = self._executor.execute(request, run, hooks)
         breakdown = None
         if request.stopwatch is not None:
@@ -280,7 +283,7 @@ class ChildWorker:
         core_wait = 0.0
         self._has_long_jobs = seconds > SHORT_RUN
         if self._has_long_jobs:  # on a busy machine, a task that computes would otherwise seem to wait
-            before, self._cpu_wait = self._cpu_wait, cpu_wait()
+            before, self._cpu_wait = self._cpu_wait, self._read_cpu_wait()
             core_wait = self._cpu_wait - before
         usage = Usage(seconds, self._cpu_time(), core_wait, queries)
         retire = not isinstance(run.interrupted, self._executor.soft_limit_error | None)
@@ -297,7 +300,7 @@ class ChildWorker:
         if run is None or self._is_paused or threading.get_native_id() != self._main_thread:
             yield
             return
-        began, cpu, core_wait = time.monotonic(), time.process_time(), cpu_wait()
+        began, cpu, core_wait = time.monotonic(), time.process_time(), self._read_cpu_wait()
         if run.limits_started_at is not None:
             self.send(ReportKind.PAUSED)
         try:
@@ -308,7 +311,7 @@ class ChildWorker:
             seconds = time.monotonic() - began
             run.subject.started_at += seconds
             self._cpu_at_start += time.process_time() - cpu
-            self._cpu_wait += cpu_wait() - core_wait
+            self._cpu_wait += self._read_cpu_wait() - core_wait
             if run.subject.stopwatch is not None:
                 run.subject.stopwatch.leave_out(seconds)
             if run.limits_started_at is not None:
@@ -367,14 +370,14 @@ class ChildWorker:
             if number != self._held_for or len(self._held_steps) >= MAX_HELD_STEPS:
                 self._write(b"")
             self._held_for = number
-            self._held_steps.append((step, time.monotonic()))
+            self._held_steps.append(flatten_step(step, time.monotonic()))
 
     def _write(self, data: bytes) -> None:
         """Write the steps that are held back, and then ``data``."""
         # If the worker has died, this process is about to be killed. Until then, an error here would fail its task.
         with self._send_lock, suppress(ConnectionError):
             if self._held_steps:
-                report = int(ReportKind.OBSERVED), (self._held_for, Earlier(self._held_steps))
+                report = int(ReportKind.HELD_STEPS), (self._held_for, self._held_steps)
                 self._held_steps = []
                 data = frame(pickle.dumps(report)) + data
             if data:
