@@ -171,7 +171,7 @@ class Consumer:
         arguments = command.arguments
         limits = self.parts.task_limits
         if command.command == "pause":
-            self.queues.pause(arguments["queue"], command.at)
+            self.pause_queue(arguments["queue"], command.at)
         elif command.command == "resume":
             self.queues.resume(arguments["queue"], command.at)
         elif command.command in {"pause_task", "resume_task"}:
@@ -215,10 +215,13 @@ class Consumer:
         self.call_soon(functools.partial(self._drop_waiting, queues, pattern, dropped))
         return dropped
 
-    def pause_queue(self, name: str) -> None:
-        """Stop consuming a queue until it is resumed, even across restarts. Raises NotConsumedError."""
-        self.queues.pause(name)
-        self.wake()
+    def pause_queue(self, name: str, at: str | None = None) -> None:
+        """Stop consuming a queue until it is resumed, even across restarts, and requeue its unstarted messages.
+
+        Raises NotConsumedError. For ``at``, see ``ConsumedQueues.pause``.
+        """
+        self.queues.pause(name, at)
+        self.call_soon(functools.partial(self._requeue_paused, name))
 
     def resume_queue(self, name: str) -> None:
         """Resume a paused queue. Raises NotConsumedError."""
@@ -407,18 +410,25 @@ class Consumer:
             running = self.parts.pool.busy
             logger.warning("Quiet: accepting no new work until SIGCONT; %d running task(s) continue", running)
 
+    def _requeue_paused(self, name: str) -> None:
+        if self.source is not None and name in self.queues.paused and not self.closing.is_set():
+            self.queues.apply(self.source)  # see _requeue_waiting
+            self.parts.services.dispatcher.requeue_from(name, self._settlement_of_unstarted())
+
     def _close(self) -> None:
         self.blueprint.close(self)
         self._return_unstarted()
         self.closed.set()
 
     def _return_unstarted(self) -> None:
+        self.parts.services.dispatcher.requeue_pending(self._settlement_of_unstarted())
+
+    def _settlement_of_unstarted(self) -> Settlement:
         """Avoid the mark of a redelivery if the broker can, because the next worker would count that as a crash."""
         driver = driver_class_for(self.parts.settings.broker.url[0])
-        settlement = Settlement.REQUEUE
         if driver.can_release:
-            settlement = Settlement.RELEASE
-        self.parts.services.dispatcher.requeue_pending(settlement)
+            return Settlement.RELEASE
+        return Settlement.REQUEUE
 
     def _ready(self) -> None:
         self._has_consumed = True

@@ -4,7 +4,7 @@ The queues come from the settings and can be changed by remote control (add, can
 
 While the result store is full, no queue is consumed. This backpressure bounds the number of pending results. (A smaller
 prefetch would not, because it does not limit tasks that are acked early.) Messages that were already delivered stay in
-this worker regardless of what happens to their queue.
+this worker, unless their queue is paused.
 
 Invariants:
 

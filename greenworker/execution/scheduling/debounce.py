@@ -65,9 +65,23 @@ class DebouncingDispatcher(Dispatcher):
 
     def requeue_pending(self, settlement: Settlement = Settlement.REQUEUE) -> None:
         """Mark the calls in their quiet time as redelivered. A new call with a known id would run at once."""
-        for request in self._cancel_pending(lambda request: request in self._keys or request in self._asking):
+        for request in self._cancel_pending(self._is_debouncing):
             self._requeue(request)
         super().requeue_pending(settlement)
+
+    def requeue_from(self, queue: str, settlement: Settlement) -> None:
+        """See ``requeue_pending``."""
+
+        def matches(request: Request) -> bool:
+            return request.delivery.queue == queue and self._is_debouncing(request)
+
+        for request in self._cancel_pending(matches):
+            self._requeue(request)
+            self._remember_released(request)
+        super().requeue_from(queue, settlement)
+
+    def _is_debouncing(self, request: Request) -> bool:
+        return request in self._keys or request in self._asking
 
     def _may_wait(self, request: Request, rule: Debounce) -> bool:
         message = request.message

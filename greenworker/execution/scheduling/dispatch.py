@@ -196,6 +196,12 @@ class Dispatcher:
         for request in self._cancel_pending(lambda request: True):
             self._requeue(request, settlement)
 
+    def requeue_from(self, queue: str, settlement: Settlement) -> None:
+        """Requeue the requests from a paused queue that have not started. Under a rate, they could last for minutes."""
+        for request in self._cancel_pending(lambda request: request.delivery.queue == queue):
+            self._requeue(request, settlement)
+            self._remember_released(request)
+
     def requeue(self, requests: Iterable[Request]) -> None:
         """Requeue those of the waiting ``requests`` that have not started by now."""
         for request in filter(self._scheduler.remove, requests):

@@ -55,3 +55,29 @@ def test_a_node_that_was_frozen_applies_the_pause_that_it_has_missed(open_scene:
         scene.send("add", 5, 6)
         assert scene.run("add", 7, 8, queue="ours") == 15
         assert scene.waiting() == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["rabbitmq", "redis", "postgresql", "sqlite"])
+def test_a_pause_returns_the_tasks_that_wait_in_the_worker(open_scene: OpenScene, broker: str) -> None:
+    limits = {"limit tests.work": {"rate_limit": "5/s"}, "limit tests.add": {"debounce": "5s"}}
+    scene = open_scene(broker, results="redis", worker={"queues": "celery, ours"}, **limits)
+    with scene.worker() as worker:
+        limited = scene.send("work", count=40)
+        delayed = scene.fill("slowly", 0, countdown=5)
+        superseded, latest = scene.send("add", 1, 2, count=2)
+        of_other_queue = scene.fill("slowly", 0, queue="ours", countdown=5)
+        wait_until(lambda: scene.client.AsyncResult(superseded).state == "REVOKED")  # so the worker has had them all
+        scene.client.control.pause("celery", reply=True, limit=1)
+
+        ids = [*limited, *delayed, latest]
+        results = [scene.client.AsyncResult(each) for each in ids]
+        wait_until(lambda: scene.waiting() == sum(not each.ready() for each in results) > 0)
+        returned = scene.waiting()
+        scene.outcome(*of_other_queue)
+        assert scene.waiting() == returned == sum(not each.ready() for each in results)
+
+        scene.client.control.resume("celery")
+        wait_until(lambda: all(each.successful() for each in results), 60.0)
+        assert sorted(scene.ids("begin")) == sorted(limited)
+        assert "Traceback" not in worker.output
