@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -47,4 +48,5 @@ def pause_text(seconds: float | None, reason: str | None) -> str:
     """Word a pause, or return an empty string if there is none."""
     if not (seconds and reason):
         return ""
-    return f"Nothing starts for {span(max(1.0, seconds))}: {PAUSES.get(reason, reason)}"
+    length = span(max(1.0, seconds), math.floor)  # or it could exceed the "at least" of the backlog beside it
+    return f"Nothing starts for {length}: {PAUSES.get(reason, reason)}"

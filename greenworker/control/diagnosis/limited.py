@@ -7,7 +7,7 @@ This is no rule, because a limit that holds tasks back does what it was told. Th
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -27,6 +27,7 @@ MIN_SECONDS = 5.0  # a backlog that needs less is not listed
 LONG_HEAD = 10.0  # seconds of running, from which the first task of an ordered key is mentioned
 MAX_LISTED = 100
 COMPARED_POLLS = 3
+REACHED_SHARE = 0.8  # tasks that also wait for a host are held by their rate if they go at this share of it
 SLOWED_BY_SLOTS = "All slots are busy, so they start more slowly than the limit allows"
 
 
@@ -117,25 +118,69 @@ def _of_names(found: Deployment) -> Iterator[LimitedBacklog]:
         for wait in node.limits or ():
             if wait.queue in node.queues:  # otherwise it is paused
                 by_limit[wait.name][name].append(wait)
+    by_task: defaultdict[str, list[NodeWaits]] = defaultdict(list)  # of each of its limits
     for nodes in by_limit.values():
-        waits = [wait for own in nodes.values() for wait in own]
-        held = {wait.tasks[0]: wait for wait in waits if wait.holds or _count_at_its_rate(found, wait)}
-        if held:
-            counts = [_count_unstarted(found, wait) for wait in held.values()]
-            waiting = sum(each.waiting for each in counts) + sum(wait.started + wait.parked for wait in waits)
-            count = Count(waiting, sum(each.estimated for each in counts))
-            of_held = {name: [wait for wait in own if wait.tasks[0] in held] for name, own in nodes.items()}
-            yield _of_name(found, count, _with_other_consumers(found, of_held))
+        for task in {wait.tasks[0] for wait in _all_waits(nodes)}:
+            by_task[task].append(_only(nodes, {task}))
+
+    # A task name is listed under one limit only, or its tasks would count twice.
+    held: defaultdict[str, set[str]] = defaultdict(set)
+    for task, limits in by_task.items():
+        tightest = _tightest_limit(found, task, limits)
+        if tightest is not None:
+            held[deciding_wait(tightest).name].add(task)
+
+    for limit, tasks in held.items():
+        counts = [_count_unstarted(found, task) for task in tasks]
+        waits = _all_waits(by_limit[limit])
+        waits += [wait for task in tasks for wait in _rate_waits(by_task[task]) if wait.name != limit]
+        waiting = sum(each.waiting for each in counts) + sum(wait.started + wait.parked for wait in waits)
+        count = Count(waiting, sum(each.estimated for each in counts))
+        yield _of_name(found, count, _with_other_consumers(found, _only(by_limit[limit], tasks)))
+
+
+def _all_waits(nodes: NodeWaits) -> list[LimitWait]:
+    return [wait for own in nodes.values() for wait in own]
+
+
+def _rate_waits(limits: Sequence[NodeWaits]) -> list[LimitWait]:
+    return [wait for nodes in limits for wait in _all_waits(nodes) if wait.is_task_rate]
+
+
+def _only(nodes: NodeWaits, tasks: Set[str]) -> NodeWaits:
+    """Return the reports about these task names, from the nodes that have any."""
+    chosen = {name: [wait for wait in own if wait.tasks[0] in tasks] for name, own in nodes.items()}
+    return {name: own for name, own in chosen.items() if own}
+
+
+def _tightest_limit(found: Deployment, task: str, limits: Sequence[NodeWaits]) -> NodeWaits | None:
+    """Return which of a name's rate and hosts makes its backlog take longest, or None if none of them holds it."""
+    is_parked = _count_at_its_rate(found, task) > 0
+    if not (is_parked or any(wait.holds for nodes in limits for wait in _all_waits(nodes))):
+        return None
+
+    def is_involved(wait: LimitWait) -> bool:
+        return wait.holds or wait.started > 0 or (wait.is_task_rate and is_parked)
+
+    waiting = _count_unstarted(found, task).waiting + sum(wait.parked for wait in _rate_waits(limits))
+
+    def seconds_because_of(nodes: NodeWaits) -> float:
+        seconds = seconds_at_limit(waiting, _with_other_consumers(found, nodes))
+        pace = sum(wait.pace for wait in _all_waits(nodes))
+        if pace and not deciding_wait(nodes).is_task_rate:  # what a host's max_running allows can only be measured
+            seconds = max(seconds, REACHED_SHARE * waiting / pace)
+        return seconds
+
+    return max((nodes for nodes in limits if any(map(is_involved, _all_waits(nodes)))), key=seconds_because_of)
 
 
 def _with_other_consumers(found: Deployment, nodes: NodeWaits) -> NodeWaits:
     """Assume the same limit in the consumers that have not reported it, as before their first such task."""
-    reporting = {name: own for name, own in nodes.items() if own}
-    waits = [wait for own in reporting.values() for wait in own]
+    waits = _all_waits(nodes)
     queues = {wait.queue for wait in waits}
     unused = replace(waits[0], holds=False, pace=0.0, pause=0.0)
     consumers = {name: [unused] for name, own in found.nodes.items() if not queues.isdisjoint(own)}
-    return consumers | reporting
+    return {**consumers, **nodes}
 
 
 def _of_name(found: Deployment, count: Count, nodes: NodeWaits) -> LimitedBacklog:
@@ -151,17 +196,14 @@ def _of_name(found: Deployment, count: Count, nodes: NodeWaits) -> LimitedBacklo
     return backlog
 
 
-def _count_at_its_rate(found: Deployment, wait: LimitWait) -> int:
+def _count_at_its_rate(found: Deployment, task: str) -> int:
     """Count the tasks in the side queues of a cluster-wide rate."""
-    if not wait.is_task_rate:
-        return 0
-    return sum(limits.get(wait.tasks[0] + AT_ITS_RATE, 0) for limits in found.limited.values())
+    return sum(limits.get(task + AT_ITS_RATE, 0) for limits in found.limited.values())
 
 
-def _count_unstarted(found: Deployment, wait: LimitWait) -> Count:
+def _count_unstarted(found: Deployment, task: str) -> Count:
     """Count a name's tasks in workers and in side queues, and estimate its share of those in the queues."""
-    (task,) = wait.tasks
-    count = _count_at_its_rate(found, wait)
+    count = _count_at_its_rate(found, task)
     estimated = 0
     for queue in found.queues:
         if queue.paused:
@@ -245,7 +287,7 @@ def _of_other_keys(waiting: int, waits: Sequence[LimitWait]) -> LimitedBacklog:
 
 def _estimate(count: Count, nodes: NodeWaits) -> LimitedBacklog:
     """Go by the measured pace or by the rates, whichever takes longer. A pause spoils the former, and comes on top."""
-    waits = [wait for own in nodes.values() for wait in own]
+    waits = _all_waits(nodes)
     deciding = deciding_wait(nodes)
     pause = deciding.pause
     pace = sum(wait.pace for wait in waits)

@@ -63,6 +63,25 @@ def test_full_slots_are_named_if_they_keep_tasks_below_their_rate(busy, pace, is
     assert ("All slots are busy" in found.note, found.is_lower_bound) == (is_slowed, is_lower_bound)
 
 
+@pytest.mark.parametrize(
+    ("rate", "host", "expected"),
+    [
+        ({"pace": 0.25}, {"pace": 0.25}, ("host", 100, 400)),
+        ({"pace": 0.25, "parked": 20}, {"pace": 0.25, "holds": False, "started": 1}, ("host", 121, 484)),
+        ({"pace": 0.95}, {"pace": 0.95}, ("rate", 100, 100 / 0.95)),
+        ({"pace": 0.25}, {"pace": 0.25, "holds": False}, ("rate", 100, 400)),
+        ({"pace": 0.25, "pause": 900, "pause_reason": "quota"}, {"pace": 0.25}, ("rate", 100, 999)),
+        ({"pace": 1}, {"pace": 1, "pause": 900, "pause_reason": "quota"}, ("host", 100, 900)),
+    ],
+    ids=["slow host", "parked for the rate", "at the rate", "no call waits", "spent quota", "paused host"],
+)
+def test_tasks_with_a_rate_and_a_host_are_listed_once_under_the_tighter_limit(rate, host, expected):
+    both = node(10, name="rate", **RATE, **rate)
+    both["limits"] += node(name="host", **host)["limits"]
+    [found] = backlogs(both, limited={"q": {"a at its rate": 90}})
+    assert (found.limit, found.waiting, found.seconds) == expected
+
+
 HOST = {"quotas": [(1, 1)]}
 SPENT = {"is_task_rate": True, "quotas": [(10, 1), (20, DAY)], "pause": DAY / 2, "pause_reason": "quota"}
 COUNTED = {"samples": {"q": {"a": 40}}, "depth": 40}
