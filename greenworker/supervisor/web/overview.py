@@ -82,6 +82,7 @@ class Point:
     running: int
     waiting: int | None  # on the broker, because the nodes are not always asked; None if it does not answer
     depths: Mapping[str, int]
+    is_repeated: bool = False  # the last two are those of the previous point, because there is no newer measurement
 
 
 class History:
@@ -93,6 +94,7 @@ class History:
         self._due_at = time.monotonic() + interval
         self._at_last_point = sum_metrics(())
         self._costs_at_last_point: CostsByName = {}
+        self._depths_at_last_point: Mapping[str, int] | None = None
 
     def record(self, totals: Totals, running: int, depths: Mapping[str, int] | None) -> None:
         """Add a point if one is due."""
@@ -116,7 +118,9 @@ class History:
             running=running,
             waiting=sum(depths.values()) if depths else None,
             depths={name: depth for name, depth in fullest if depth},
+            is_repeated=depths is not None and depths is self._depths_at_last_point,
         )
+        self._depths_at_last_point = depths
         self.points.append(point)
 
 

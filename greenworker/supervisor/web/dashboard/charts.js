@@ -6,7 +6,7 @@ const HEIGHT = 100;
 const STEP = 1 / 60; // of a chart's width, for an arrow key
 
 const canvas = (...paths) => draw("svg", {viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none"}, ...paths);
-const depthAt = ({waiting, depths}, name) => waiting == null ? null : Object.hasOwn(depths, name) ? depths[name] : 0;
+const depthAt = ({waiting, depths}, name) => waiting == null ? waiting : Object.hasOwn(depths, name) ? depths[name] : 0;
 
 /** Return the times at the left and right edges of the charts. */
 const edges = points => [Math.min(points[0].from ?? points[0].time, points.at(-1).time - MIN_SPAN), points.at(-1).time];
@@ -17,7 +17,8 @@ function trace(points, value, highest) {
   const x = time => WIDTH * (time - start) / (end - start);
   const runs = [[]];
   for (const point of points) {
-    if (value(point) == null || point.late) runs.push([]);
+    const isSkipped = point.skipsDepths && value(point) === undefined; // the line goes on to the next measurement
+    if ((value(point) == null && !isSkipped) || point.late) runs.push([]);
     const previous = runs.at(-1).at(-1);
     // A straight line to this point would begin to rise before the deploy that is the cause.
     if (previous && point.deploy) runs.at(-1).push([Math.ceil(x(point.deploy)), previous[1]]);
@@ -31,7 +32,7 @@ function trace(points, value, highest) {
 /** Draw a queue's depth over time in a cell. */
 function drawTrend(cell, {name}) {
   const {points} = overviewCharts;
-  const highest = Math.max(0, ...points.map(point => depthAt(point, name)));
+  const highest = Math.max(0, ...points.map(point => depthAt(point, name) ?? 0));
   if (!highest) return cell.replaceChildren();
   const [line, area] = trace(points, point => depthAt(point, name), Math.max(highest, 10));
   cell.replaceChildren(canvas(draw("path", {d: area, class: "area"}), draw("path", {d: line})));
@@ -76,7 +77,9 @@ class Chart {
       setText(this.texts[index], `${word} ${text || "–"}`);
     });
     const label = (axis, texts) => axis.replaceChildren(...texts.map(text => make("span", {}, text)));
-    label(this.y, ["0", this.show(highest / 2), this.show(highest)]);
+    // In whole minutes, the evenly spaced 100 s and 200 s would read "2 min" and "3 min".
+    const tick = value => this.show === duration && value >= 100 && value < 1000 ? `${value} s` : this.show(value);
+    label(this.y, ["0", tick(highest / 2), tick(highest)]);
     const digits = end - start < 5 * 60 ? 8 : 5; // with or without seconds
     label(this.x, [0, .5, 1].map(share => clock(start + share * (end - start)).slice(0, digits)));
     this.pointer.setAttribute("d", pointed === null ? "" : upright(at.time));
@@ -134,10 +137,14 @@ async function showHistory(time) {
   const {points} = overviewCharts;
   if (points.span === span && time < points.at(-1)?.time + points.interval) return;
   const {interval, points: all} = await request(`history?${query({span})}`);
+  const lastMeasured = all.findLastIndex(point => !point.is_repeated);
   overviewCharts.points = all.map((point, index) => {
     const seconds = index ? point.time - all[index - 1].time : interval;
     const rates = ["ended", "failed", "retried"].map(name => [name, point[name] / seconds]);
-    return {...point, ...Object.fromEntries(rates), late: seconds > 3 * interval};
+    // Without a client the queues are measured rarely. Repeating the old depths would hide a backlog's beginning.
+    const skipsDepths = point.is_repeated && index < lastMeasured;
+    const waiting = skipsDepths ? undefined : point.waiting;
+    return {...point, ...Object.fromEntries(rates), waiting, skipsDepths, late: seconds > 3 * interval};
   });
   Object.assign(overviewCharts.points, {interval, span});
   overviewCharts.draw();

@@ -59,7 +59,8 @@ function queueState({paused, consumers, depth}) {
 
 /** Unless the broker has told the age, it covers only the time for which the workers have watched the queue. */
 function oldestIn(queue) {
-  if (queue.oldest_age == null) return queue.waiting ? "unknown" : "";
+  if (!queue.waiting) return "";
+  if (queue.oldest_age == null) return "unknown";
   return queue.is_oldest_exact ? duration(queue.oldest_age) : atLeast(queue.oldest_age);
 }
 

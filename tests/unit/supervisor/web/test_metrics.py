@@ -189,6 +189,17 @@ def test_history_records_activity_per_interval(totals: Totals, monkeypatch: pyte
     assert len(hours) == 25 and (hours[-1]["failed"], hours[-1]["depths"]) == (12, {"mail": 7})
 
 
+def test_history_marks_the_points_that_only_repeat_a_measurement(totals: Totals, monkeypatch) -> None:
+    now = time.monotonic()
+    monkeypatch.setattr(time, "monotonic", lambda: now)
+    first, second = {"mail": 0}, {"mail": 0}
+    for depths in first, first, second, None, None:
+        now += POINT_INTERVAL
+        totals.record_point(0, depths)
+    points = overview(totals).history()["points"]
+    assert [point["is_repeated"] for point in points] == [False, True, False, False, False]
+
+
 def test_metric_names_and_help_follow_conventions() -> None:
     assert len({row.name for row in METRICS}) == len(METRICS)
     assert all(row.help.endswith(".") and row.name.endswith("_total") == (row.kind == "counter") for row in METRICS)
