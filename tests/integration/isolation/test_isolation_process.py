@@ -8,6 +8,7 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from greenworker.execution.run_times import MIN_RUNS
@@ -151,6 +152,19 @@ def test_killing_idle_child_loses_no_task(scene: Scene) -> None:
     os.kill(child, signal.SIGKILL)
     wait_until(lambda: not is_running(child), 20, "the child to die")
     assert scene.run("where") != child
+
+
+def test_a_task_goes_to_a_new_child_if_its_child_dies_before_reading_it(scene: Scene) -> None:
+    """A stopped child stands in for one that takes a while to die, and so still seems alive."""
+    child = scene.run("where")
+    wait_until(lambda: isolation_of(scene)["busy"] == 0, 20, "all children to be idle")
+    os.kill(child, signal.SIGSTOP)
+    wait_until(lambda: psutil.Process(child).status() == psutil.STATUS_STOPPED)
+    handed_over = scene.call("where")
+    wait_until(lambda: isolation_of(scene)["busy"] == 1, 20, "the task to get the child")
+    os.kill(child, signal.SIGKILL)
+    assert handed_over.get(timeout=20) != child
+    scene.workers[0].wait_for_line(f"Child process {child} ended with signal 9 .* while it was idle")
 
 
 def test_the_concurrency_is_the_number_of_children(scene: Scene, tmp_path: Path) -> None:

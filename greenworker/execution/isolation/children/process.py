@@ -5,6 +5,8 @@ Rules:
 * The worker keeps the time limits, because a child that is in C code cannot. They start when the task's body does.
 * A task that is told to stop has KILL_DELAY to clean up. Then its child is killed, along with its subprocesses.
   In a Celery project, a terminated task takes as long as it needs, as in prefork: see ``Handoff.allows_cleanup``.
+* A child that dies before it has read its job is replaced, and the new one gets the job. A killed child with much
+  memory seems alive for a while, so no check beforehand can rule that out.
 * A child whose task was stopped is not reused: its connections may be in any state. After a soft time limit it goes
   on, as in prefork, and so do the threads that its tasks have started.
 """
@@ -15,6 +17,7 @@ import logging
 import math
 import pickle
 import posix
+import selectors
 import signal
 import socket
 import time
@@ -52,6 +55,7 @@ logger = logging.getLogger(__name__)
 # All in seconds
 KILL_DELAY = 1.0
 ALIVE_TIME = 0.001  # after its last result; about as long as a job takes from the check to the child
+CLOSE_TIMEOUT = 1.0  # between the closing of a dying child's two sockets
 JOB_TIMEOUT = 60.0  # for a child to read its job
 EXIT_TIMEOUT = 10.0  # for worker_process_shutdown, except in a Celery project
 
@@ -67,6 +71,10 @@ class ChildServices:
     send_event: Callable[[str, Mapping[str, Any]], object]
     connect_child: Callable[[], socket.socket] | None = None  # to the limits of [host PATTERN]
     exit_timeout: float = EXIT_TIMEOUT
+
+
+class UnreadJobError(EOFError):
+    """A child has died without reading its job, so the task has not started."""
 
 
 class ChildProcess:
@@ -93,13 +101,18 @@ class ChildProcess:
         self._exit_code: int | None = None
         self._entries: list[TimerEntry] = []
         self._kill_entry: TimerEntry | None = None  # the one that kills it after its task was told to stop
+        self._fork()
+
+    def _fork(self) -> None:
+        services = self._services
         self._jobs, jobs = socket.socketpair()
         self._reports, reports = socket.socketpair()
         with ExitStack() as stack:
             theirs = [stack.enter_context(jobs), stack.enter_context(reports)]
             if services.connect_child is not None:
                 theirs.append(stack.enter_context(services.connect_child()))
-            self.pid = services.server.fork(index, *(each.fileno() for each in theirs))
+            self.pid = services.server.fork(self.index, *(each.fileno() for each in theirs))
+        self._exit_code = None
         self.forked_at = time.monotonic()
         self._receiver = Receiver(self._reports.recv)
         self._jobs.settimeout(JOB_TIMEOUT)
@@ -152,7 +165,6 @@ class ChildProcess:
 
     def _run(self, request: Request) -> JobResult:
         delivery, self.usage = request.delivery, None
-        is_paused = False
         job = Job(
             self._number,
             delivery.pickled_envelope or delivery.envelope,
@@ -163,9 +175,28 @@ class ChildProcess:
             self._services.handoff.export(request, self.pid),
             getattr(request.run, "may_report_late", False),
         )
+        try:
+            return self._run_job(request, job)
+        except UnreadJobError:
+            if request.stopping is None:
+                self._replace()
+            if request.stopping is not None:  # also if it was stopped just now, when there was no child to tell
+                raise
+        return self._run_job(request, job)
+
+    def _replace(self) -> None:
+        """Start another process in place of the dead one. Raise OSError."""
+        reason = _describe_exit(self._kill())
+        logger.warning("Child process %d ended with %s while it was idle; starting another", self.pid, reason)
+        self.names.clear()
+        self._fork()
+        self.retired = self._stopped
+
+    def _run_job(self, request: Request, job: Job) -> JobResult:
+        is_paused = False
         self._send_job(frame(pickle.dumps(job.flatten())))
         while True:
-            kind, value = self._receiver.receive()
+            kind, value = self._receive()
             if kind == ReportKind.DONE:
                 self._number += 1
                 self._done_at = time.monotonic()
@@ -191,20 +222,49 @@ class ChildProcess:
 
     def _send_job(self, data: bytes) -> None:
         """A socket with a timeout polls before it sends, but that of an idle child always has some room."""
-        sent = posix.write(self._jobs.fileno(), data)
-        if sent < len(data):
-            self._jobs.sendall(memoryview(data)[sent:])
+        try:
+            sent = posix.write(self._jobs.fileno(), data)
+            if sent < len(data):
+                self._jobs.sendall(memoryview(data)[sent:])
+        except ConnectionError:
+            raise UnreadJobError from None
 
-    def call(self, function: Callable[[], Any], on_sent: Callable[[int], object]) -> Any:
+    def _receive(self) -> Any:
+        """Return the next report about a job that has been sent. Raise EOFError if the child has died."""
+        try:
+            return self._receiver.receive()
+        except EOFError:
+            if self._has_left_job_unread():
+                raise UnreadJobError from None
+            raise
+
+    def _has_left_job_unread(self) -> bool:
+        """The kernel resets a socket whose other end is closed with unread data."""
+        try:
+            with selectors.DefaultSelector() as selector:
+                selector.register(self._jobs, selectors.EVENT_READ)
+                selector.select(CLOSE_TIMEOUT)
+            posix.read(self._jobs.fileno(), 1)  # eventlet's recv would hide the reset
+        except OSError as exc:
+            return isinstance(exc, ConnectionResetError)
+        return False
+
+    def call(self, function: Callable[[], Any], on_start: Callable[[int], object]) -> Any:
         """Return the result of ``function``, which must be picklable. Raise WorkerLostError if the child dies."""
         job = frame(pickle.dumps(FunctionCall(self._number, function)))
+        on_start(self.pid)
         try:
-            self._jobs.sendall(job)
-            on_sent(self.pid)
-            while (report := self._receiver.receive())[0] != ReportKind.DONE:
-                self._on_report(*report)
+            with suppress(UnreadJobError):
+                return self._call(job)
+            self._replace()
+            return self._call(job)
         except (EOFError, OSError):
             raise WorkerLostError(f"Worker exited prematurely: {_describe_exit(self._kill())}.") from None
+
+    def _call(self, job: bytes) -> Any:
+        self._send_job(job)
+        while (report := self._receive())[0] != ReportKind.DONE:
+            self._on_report(*report)
         self._number += 1
         value, self.retired = report[1]
         return value
