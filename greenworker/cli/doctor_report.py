@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from greenworker.cli.terminal import Console, Group, Table, Text, multiline
+from greenworker.control.diagnosis.behavior import NOT_MEASURED
 from greenworker.control.diagnosis.costs import BUSY_RUNS
 from greenworker.control.diagnosis.model import OK, PROBLEM, UNKNOWN, WARNING, Deployment, Finding, listing
 from greenworker.control.diagnosis.tasks import TaskSummary
@@ -18,6 +19,10 @@ JUDGEMENT = ("Behavior", "Isolation", "Suits")
 LEGEND = (
     "Runs: started so far. Caught: succeeded despite an error. Suits: the isolation that fits how it spends its time. "
     "Only you can say whether it is safe in green threads."
+)
+UNMEASURED = (
+    "Not measured: other processes kept the CPUs too busy to tell computing from waiting, or the task runs in native "
+    "threads. In the first case, measure again on a machine with idle cores."
 )
 MAX_EXPLAINED = 5
 STYLES = {OK: "green", UNKNOWN: "dim", WARNING: "yellow", PROBLEM: "bold red"}
@@ -67,6 +72,8 @@ def print_tasks(found: Deployment, tasks: Sequence[TaskSummary]) -> None:
     shown = tasks[:MAX_TASKS]
     if tasks:
         console.print(_task_table(shown, console.width), Text(LEGEND, "dim"))
+        if any(task.behavior == NOT_MEASURED and task.ended >= BUSY_RUNS for task in shown):
+            console.print(Text(UNMEASURED, "dim"))
         if len(tasks) > MAX_TASKS:
             console.print(f"These are the {MAX_TASKS} of {len(tasks)} task names with the most runs; --json has more")
         console.print()
