@@ -22,8 +22,36 @@ from greenworker.bootsteps import Step
 from greenworker.celery_compat.worker_facades import WorkerFacade
 from greenworker.control.node import Node
 from greenworker.execution.revocations import Revocations
+from greenworker.worker.timer import UserCall, UserTimer
 
 logger = logging.getLogger(__name__)
+
+
+class StepTimer(UserTimer):
+    """A timer whose calls can all be cancelled at once."""
+
+    def __init__(self) -> None:
+        self._calls: set[UserCall] = set()
+        self._is_closed = False
+
+    def call_after(self, *args: Any, **kwargs: Any) -> UserCall:
+        return self._track(super().call_after(*args, **kwargs))
+
+    def call_repeatedly(self, *args: Any, **kwargs: Any) -> UserCall:
+        return self._track(super().call_repeatedly(*args, **kwargs))
+
+    def close(self) -> None:
+        """Cancel the calls, and any that a running one still schedules."""
+        self._is_closed = True
+        for call in self._calls.copy():
+            call.cancel()
+
+    def _track(self, call: UserCall) -> UserCall:
+        self._calls -= {each for each in self._calls.copy() if each.canceled}  # which includes the finished ones
+        self._calls.add(call)
+        if self._is_closed:
+            call.cancel()
+        return call
 
 
 class ProjectStep(Step[Any]):
@@ -37,8 +65,9 @@ class ProjectStep(Step[Any]):
 
     def __init__(self, parent: Any) -> None:
         self._parent = type(self).facade_for(parent)
-        worker = getattr(self._parent, "controller", self._parent)
-        self._step = self.step_class(self._parent, **worker.options)
+        self._worker = getattr(self._parent, "controller", self._parent)
+        self._step = self.step_class(self._parent, **self._worker.options)
+        self._hub_timer: StepTimer | None = None
 
     def include(self, parent: Any) -> bool:
         return bool(self._step.include(self._parent))
@@ -49,12 +78,17 @@ class ProjectStep(Step[Any]):
             step.consumers = self.consumers = tuple(step.get_consumers(self._parent.connection.channel()) or ())
         else:
             self._call("start")
+        if self._worker.use_eventloop and hasattr(step, "register_with_event_loop"):
+            self._hub_timer = StepTimer()
+            step.register_with_event_loop(self._parent, self._worker.hub_with(self._hub_timer))
 
     def close(self, parent: Any) -> None:
         self._call("close")
 
     def stop(self, parent: Any) -> None:
         self.consumers = ()
+        if self._hub_timer is not None:  # a consumer's step registers its calls again with each connection
+            self._hub_timer.close()
         self._call("stop")
 
     def terminate(self, parent: Any) -> None:

@@ -19,10 +19,12 @@ from celery.concurrency import ALIASES
 from celery.worker import state
 from kombu.common import PREFETCH_COUNT_MAX
 
+from greenworker.broker.drivers import driver_class_for
 from greenworker.celery_compat.client import CeleryClient
 from greenworker.celery_compat.options import worker_options
 from greenworker.consumer.consumer import Consumer
 from greenworker.control.command_table import COMMANDS
+from greenworker.settings.baseline import PATCHED_POOLS
 from greenworker.settings.model import Settings
 from greenworker.settings.worker import POOLS
 from greenworker.worker.timer import UserCall, UserTimer
@@ -68,10 +70,16 @@ class PoolFacade(Facade):
 
 
 class HubFacade(Facade):
-    """A facade for the timer methods of kombu's Hub."""
+    """A facade for the timer methods of kombu's Hub. Its others are those of ``kombu_hub``, if the worker has one."""
 
     def __init__(self, timer: UserTimer) -> None:
         self.timer = timer
+        self.kombu_hub: Any = None
+
+    def __getattr__(self, name: str) -> Any:
+        if self.kombu_hub is None:
+            return super().__getattr__(name)
+        return getattr(self.kombu_hub, name)
 
     def call_later(self, delay: float, callback: Callable[..., Any], *args: Any) -> UserCall:
         """Call ``callback`` once, in ``delay`` seconds."""
@@ -80,6 +88,10 @@ class HubFacade(Facade):
     def call_repeatedly(self, delay: float, callback: Callable[..., Any], *args: Any) -> UserCall:
         """Call ``callback`` every ``delay`` seconds."""
         return self.timer.call_repeatedly(delay, callback, args)
+
+    def call_soon(self, callback: Callable[..., Any], *args: Any) -> UserCall:
+        """Call ``callback`` once, without a delay."""
+        return self.timer.call_after(0, callback, args)
 
 
 class WorkerFacade(Facade):
@@ -110,6 +122,8 @@ class WorkerFacade(Facade):
         self.loglevel = logging.getLevelNamesMapping()[settings.log.root_level]
         self.prefetch_multiplier = settings.worker.prefetch_multiplier
         self.task_events = settings.events.tasks
+        has_async_transport = driver_class_for(settings.broker.url[0]).has_hub
+        self.use_eventloop = has_async_transport and settings.celery_pool not in PATCHED_POOLS  # in Celery's worker
         if settings.celery_pool in POOLS:
             self.pool_cls = ALIASES[settings.celery_pool]
 
@@ -122,6 +136,12 @@ class WorkerFacade(Facade):
         """Attach the controller once the worker's components exist."""
         self._controller = controller
         self.pool = PoolFacade(controller)
+
+    def hub_with(self, timer: UserTimer) -> HubFacade:
+        """Return a hub for a boot step, which schedules its calls on ``timer``."""
+        hub = HubFacade(timer)
+        hub.kombu_hub = self._controller.hub
+        return hub
 
     @functools.cached_property
     def consumer(self) -> ConsumerFacade:
@@ -237,10 +257,12 @@ class QosFacade(Facade):
 class ConsumerFacade(Facade):
     """A facade for Celery's Consumer."""
 
-    hub = None
+    hub: HubFacade | None = None
 
     def __init__(self, worker: WorkerFacade, consumer: Consumer, app: CeleryClient) -> None:
         self.controller = worker
+        if worker.use_eventloop:
+            self.hub = worker.hub_with(worker.timer)
         self.steps: list[Any] = []  # the project's boot steps add themselves
         self.app, self.hostname, self.pid = worker.app, worker.hostname, worker.pid
         self.pool, self.timer = worker.pool, worker.timer

@@ -83,6 +83,21 @@ def test_celery_boot_steps_start_consume_and_stop(scene: Scene) -> None:
         assert noted(scene, "stop", "step")[-2:] == ["letters", "alive"]
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_a_step_gets_the_hub_with_each_connection_if_it_does_in_celery(open_scene: OpenScene, pool: str) -> None:
+    scene = open_scene("redis", app=PROJECT, broker={"reconnect_delay": "0.1s", "reconnect_delay_max": "0.2s"})
+    variables = {"STEPS_FOR": "celery", "STEPS_BROKER": scene.url, "STEPS_CUT": str(scene.folder / "cut")}
+    with scene.worker(environ=variables, arguments=["-P", pool]):
+        wait_noted(scene, "alive", 5)
+        if pool == "gevent":
+            assert noted(scene, "tick") == []
+            return
+        before = len(noted(scene, "tick"))
+        assert set(wait_noted(scene, "tick", before + 10, "life")[before:]) == {1}  # none from the first start
+        assert len(noted(scene, "soon")) == 2
+
+
 def test_worker_survives_disconnect_while_steps_start(scene: Scene) -> None:
     """Both at startup and after a reconnect."""
     if scene.url.startswith("sqlite"):

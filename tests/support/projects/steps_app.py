@@ -75,6 +75,11 @@ class Letters(bootsteps.StartStopStep):  # type: ignore[misc]
         self.consumer.consume()
         note(event="start", step="letters", host=c.hostname)
 
+    def register_with_event_loop(self, c: Any, hub: Any) -> None:
+        life = starts["shaky"]
+        hub.call_repeatedly(0.05, lambda: note(event="tick", life=life))
+        c.hub.call_soon(lambda: note(event="soon"))
+
     def take(self, body: Any, message: Any) -> None:
         note(event="letter", body=body)
         message.ack()
