@@ -58,6 +58,13 @@ def test_a_shortened_table_says_so(capsys, count):
     assert (f"the 30 of {count} task names with the most runs" in text) == (count > 30)
 
 
+@pytest.mark.parametrize("runs", [1, 500])
+def test_a_busy_task_that_is_not_measured_has_the_reason(capsys, runs):
+    text = printed_tasks(capsys, tasks={"task": {"runs": runs}}, costs={"task": {"runs": runs, "seconds": 1.0}})
+    assert "not measured" in text
+    assert ("kept the CPUs too busy" in text) == (runs == 500)
+
+
 def test_the_names_that_no_worker_reports_are_counted(capsys):
     text = printed_tasks(capsys, tasks={f"task{number}": {} for number in range(500)}, task_count=2000)
     assert "The project has 2,000 task names, but a worker reports only its 500 busiest" in text
