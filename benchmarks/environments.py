@@ -80,8 +80,12 @@ def workplace(name: str) -> Path:
 
 @cache
 def version(name: str, package: str) -> str:
-    """The version of a package in the environment of that name."""
-    return _run([programs(name) / "python", "-c", _VERSION, package]).strip()
+    """The version of a package in the environment of that name. Between releases, ours ends in ``+COMMIT``."""
+    installed = _run([programs(name) / "python", "-c", _VERSION, package]).strip()
+    is_this_checkout = package == OWN and "@" not in name
+    if is_this_checkout and "\n## Unreleased\n" in (REPOSITORY / "CHANGELOG.md").read_text():
+        return f"{installed}+{find_commit('HEAD') or 'unreleased'}"
+    return installed
 
 
 @cache
