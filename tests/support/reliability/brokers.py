@@ -25,9 +25,10 @@ def killed_broker(trial: Trial) -> Figures:
     scene = trial.begin(worker={"concurrency": slots, "queues": f"celery, {MAIL}"}, **{f"queue {MAIL}": trial.queue})
     gate = scene.folder / "gate"
     running = scene.send("held", str(gate), count=3)
-    ids = running + trial.send(0.02, count)
+    ids = running + scene.send("work", queue=MAIL) + trial.send(0.02, count)
     if isinstance(server, RabbitMQ):
-        # RabbitMQ 3.10 loses a queue and its messages if it is killed just after declaring it.
+        # RabbitMQ 3.10 loses a queue and its messages if it is killed just after declaring it, and a quorum queue never
+        # gets a leader again. So it is the senders that have declared both queues, well before the first kill.
         server.evaluate("mnesia:dump_log().")
     with trial.worker() as worker:
         faults: list[tuple[float, float]] = []
