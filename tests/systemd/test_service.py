@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from greenworker.service.systemd import STOP_TIMEOUT_EXTENSION
 from tests.conftest import skip_or_fail
 from tests.support.repository.manual import blocks
 from tests.systemd.container import REPOSITORY, Container, labelled, missing
@@ -249,8 +250,6 @@ def test_exposure_score_stays_low(
     assert float(overall.split(": ")[1].split()[0]) <= exposure, done.stdout
 
 
-def test_stop_timeout_exceeds_the_warm_shutdown() -> None:
+def test_stop_timeout_lasts_until_the_worker_extends_it() -> None:
     lines = dict(line.split("=", 1) for line in UNIT.read_text().splitlines() if line[:1].isalpha())
-    defaults = Path(REPOSITORY / "conf" / "greenworker.ini").read_text()
-    assert "#shutdown_timeout = 1m\n" in defaults
-    assert int(lines["TimeoutStopSec"]) >= 60 + 15  # closing, requeuing and the last acks come after the 60 s
+    assert int(lines["TimeoutStopSec"]) >= STOP_TIMEOUT_EXTENSION  # a stop has no limit of its own by default
