@@ -436,7 +436,10 @@ def _versions(measured: Mapping[str, Measured]) -> str:
     for name, cell in measured.items():
         ours = [rounds for who, rounds in cell.contenders.items() if who.startswith(OURS) and rounds.figures]
         if ours:
-            by_version.setdefault(Version(ours[0].version.split()[-1]), []).append(name)
+            version = Version(ours[0].version.split()[-1])
+            if version.local:  # the page does not tell the commits between two releases apart
+                version = Version(f"{version.public}+dev")
+            by_version.setdefault(version, []).append(name)
     if not by_version:
         return ""
     latest, *older = sorted(by_version, reverse=True)
