@@ -22,6 +22,7 @@ from greenworker.base.records import record
 from greenworker.errors import EncodeError, MalformedMessage
 from greenworker.protocol import compression as compressions
 from greenworker.protocol.display import bounded_repr, preview
+from greenworker.protocol.fast_json import are_plain
 from greenworker.protocol.fields import (
     MAX_ID_BYTES,
     MAX_RECEIVED_ID_BYTES,
@@ -284,10 +285,12 @@ def encode_body(message: TaskMessage, value: Any, serializer: str, limits: Limit
     sender is more useful.
     """
     max_bytes = limits.max_body_bytes
-    for each in (*message.args, *message.kwargs.values()):
+    arguments = (*message.args, *message.kwargs.values())
+    for each in arguments:
         if isinstance(each, (str, bytes)) and len(each) > max_bytes:  # fail fast: encoding it would take seconds
             raise _unsendable(message.task, _too_large(each, limits))
-    body, content_type, content_encoding = encode(value, serializer)
+    is_plain = type(value) is tuple and not message.linked and are_plain(arguments)  # protocol 1 has a dict
+    body, content_type, content_encoding = encode(value, serializer, is_plain=is_plain)
     try:
         if len(body) > max_bytes:
             raise _too_large(body, limits)

@@ -1,4 +1,4 @@
-"""Serialization through kombu's registry, except that JSON goes straight to the standard library.
+"""Serialization through kombu's registry, except that JSON takes a shorter way.
 
 JSON is kombu's dialect, which writes datetimes, UUIDs, decimals and bytes as ``{"__type__": ..., "__value__": ...}``.
 A body that cannot contain such a type marker is decoded without the object hook. If a project registers its own codec
@@ -19,6 +19,7 @@ from kombu.utils import json as kombu_json
 from kombu.utils.json import JSONEncoder, object_hook
 
 from greenworker.errors import EncodeError, MalformedMessage, SoftTimeLimitExceeded
+from greenworker.protocol import fast_json
 from greenworker.protocol.display import bounded_text, preview
 
 JSON = "application/json"
@@ -47,7 +48,6 @@ class AdvisingEncoder(JSONEncoder):
 
 
 _encode_json = AdvisingEncoder().encode
-_json = json.JSONDecoder()
 _typed_json = json.JSONDecoder(object_hook=object_hook)
 
 # An allowlist, because some codecs (idna, punycode) are very slow on certain inputs. kombu sends "binary" for bytes.
@@ -77,15 +77,20 @@ def has_stock_json_encoder() -> bool:
     return codec is None or codec.encoder is _STOCK_JSON_ENCODER
 
 
-def encode(value: Any, serializer: str) -> tuple[bytes, str, str]:
+def encode(value: Any, serializer: str, *, is_plain: bool = False) -> tuple[bytes, str, str]:
     """Serialize ``value`` and return ``(body, content_type, content_encoding)``.
 
     ``serializer`` is json, yaml, msgpack, pickle or another name in kombu's registry. Raise EncodeError if it cannot
-    encode the value, or is unknown or not installed.
+    encode the value, or is unknown or not installed. ``is_plain`` vouches that ``fast_json.encode_plain`` may have it.
     """
     try:
         if serializer == "json" and has_stock_json_encoder():
-            return _encode_json(value).encode(), JSON, "utf-8"
+            text = None
+            if is_plain:
+                text = fast_json.encode_plain(value)
+            if text is None:
+                text = _encode_json(value).encode()
+            return text, JSON, "utf-8"
         content_type, content_encoding, body = _dumps(value, serializer=serializer)
     except SerializerNotInstalled:
         names = ", ".join(serializer_names())
@@ -172,19 +177,16 @@ def _decode_json(body: bytes | str, encoding: str, max_depth: int) -> Any:
         text = body
     else:
         text = bytes(body).decode(encoding)
-    decoder = _json
-    if _may_have_markers(text):
-        decoder = _typed_json
-    value = decoder.decode(text)
+    may_have_markers = "__type__" in text or "\\u00" in text  # the letters of the marker may be escaped
+    if may_have_markers:
+        value = _typed_json.decode(text)
+    else:
+        value = fast_json.parse(text)
     # Counting brackets is far cheaper than walking the value, and with few of them it cannot be too deep.
     brackets = text.count("[") + text.count("{")
     if brackets > max_depth:
         check_depth(value, max_depth, is_tree=True)
     return value
-
-
-def _may_have_markers(text: str) -> bool:
-    return "__type__" in text or "\\u00" in text  # the letters of the marker may be escaped
 
 
 def check_depth(value: Any, max_depth: int, *, is_tree: bool = False) -> None:

@@ -12,7 +12,8 @@ from typing import Any
 from greenworker.base.records import record
 from greenworker.broker.delivery import Envelope, PredecodedMessage
 from greenworker.broker.redis.keys import DEFAULT_LAYOUT, Layout, queue_key
-from greenworker.broker.virtual import decode_message, encode_message, envelope_of, message_properties
+from greenworker.broker.virtual import decode_message, encode_message, envelope_of
+from greenworker.protocol.fast_json import are_plain, encode_plain
 
 logger = logging.getLogger(__name__)
 
@@ -53,8 +54,13 @@ class RedisStoredMessage(PredecodedMessage):
         return unpack(self._raw, self.queue).envelope
 
 
-def pack(envelope: Envelope, exchange: str, routing_key: str) -> bytes:
-    """Encode a message for a list, with a new delivery tag. Raises EncodeError."""
+def new_tag() -> str:
+    """Return a delivery tag. Any unique text will do, and a UUID takes four times as long."""
+    return os.urandom(16).hex()
+
+
+def pack(envelope: Envelope, exchange: str, routing_key: str, tag: str = "") -> bytes:
+    """Encode a message for a list, with the delivery tag ``tag`` or a new one. Raises EncodeError."""
     body, encoding = envelope.body, envelope.content_encoding
     if isinstance(body, str):
         encoding = encoding or "utf-8"
@@ -62,21 +68,24 @@ def pack(envelope: Envelope, exchange: str, routing_key: str) -> bytes:
     properties = {
         "delivery_mode": 2,
         "priority": 0,
-        **message_properties(envelope.properties),
+        **envelope.properties,
         "body_encoding": _BASE64,
-        "delivery_tag": os.urandom(16).hex(),  # any unique text will do, and a UUID takes four times as long
+        "delivery_tag": tag or new_tag(),
         "delivery_info": {"exchange": exchange, "routing_key": routing_key},
     }
-    frame = encode_message(
-        {
-            "body": "",
-            "content-encoding": encoding,
-            "content-type": envelope.content_type,
-            "headers": dict(envelope.headers),
-            "properties": properties,
-        }
-    )
-    return frame.encode().replace(b'""', b'"%b"' % binascii.b2a_base64(body, newline=False), 1)
+    message = {
+        "body": "",  # filled in below, because an encoder would search a large body for characters to escape
+        "content-encoding": encoding,
+        "content-type": envelope.content_type,
+        "headers": dict(envelope.headers),
+        "properties": properties,
+    }
+    frame = None
+    if are_plain(envelope.headers.values()) and are_plain(envelope.properties.values()):
+        frame = encode_plain(message)
+    if frame is None:
+        frame = encode_message(message).encode()
+    return frame.replace(b'""', b'"%b"' % binascii.b2a_base64(body, newline=False), 1)
 
 
 def unpack(raw: bytes, queue: str) -> RedisMessage:
