@@ -298,10 +298,26 @@ class StepRunner:
                 if waiting_loop is None:  # the step blocked, and the loop has moved on
                     AsyncioState.suspend()
                     coroutine.notify_loop()
+            if waiting_loop is not None:
+                target, waiting_loop = waiting_loop, None
+                self._wait_behind(target)
         finally:
             greenlet.gr_context = own_context
             if waiting_loop is not None:
                 self._return_to_loop(waiting_loop)
+
+    def _wait_behind(self, waiting_loop: Any) -> None:
+        """After the last step, let the loop run its other steps before this greenlet goes on.
+
+        Going on at once would interrupt the loop for each task that ends, which took a sixth of a task's CPU time. No
+        time limit can expire unjustly meanwhile, because the hub makes this call before any that is scheduled later.
+        """
+        self.switcher.run_soon(self.wake)
+        self.busy = False
+        try:
+            waiting_loop.switch()
+        finally:
+            self.busy = True
 
     def detach(self) -> None:
         """Stop serving, leaving the remaining steps to the loop."""

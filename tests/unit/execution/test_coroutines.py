@@ -70,6 +70,11 @@ def test_simultaneous_soft_and_hard_limits_cancel_coroutine(pool: str) -> None:
 
 
 @green_pools
+def test_limit_that_expires_after_the_last_step_leaves_the_result(pool: str) -> None:
+    coroutine_scene(pool, load_program("coroutines/ended_in_time"))
+
+
+@green_pools
 def test_blocking_call_in_coroutine_blocks_only_its_own_task(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/blocking_call"))
 
