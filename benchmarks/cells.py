@@ -61,6 +61,7 @@ CELERY_THREADS, THREAD_SAFE = "celery (-P threads -c N)", "greenworker (--thread
 GRAPH_THREADS, GRAPH_THREAD_SAFE = "celery (LangGraph, -P threads)", "greenworker (LangGraph, --thread-safe)"
 TWO_CHILDREN, PREFORK_2 = "greenworker (--children 2)", "celery (-c 2)"
 BROKERS = {"RabbitMQ": "rabbitmq", "Redis": "redis", "the embedded broker": "embedded"}
+BULK_SENDER = "greenworker (bulk)"
 SENDER = "greenworker (sender)"  # not in .venv, where redis-py and kombu find more to import
 ON_POSTGRESQL = "greenworker (PostgreSQL)"
 POSTGRESQL_PEERS = {"pgqueuer": 1.0, "procrastinate": 0.1, "django-tasks-db": 0.1}  # the most of their CPU time
@@ -680,6 +681,12 @@ CELLS = {
         (SENDER, "celery", "dramatiq", "taskiq", "arq"),
         (Goal("times the CPU time of dramatiq", ratio(SENDER, "dramatiq", senders.CALL_CPU), most=1),),
         note="Taskiq's client makes 500 calls at a time. Each start includes the imports of the benchmark's app.",
+    ),
+    "bulk-redis": Cell(
+        f"{senders.CALLS_IN_BULK:,} calls in one `bulk` on Redis",
+        partial(senders.calls, count=senders.CALLS_IN_BULK),
+        (BULK_SENDER, "ardiq"),
+        (Goal("times the CPU time of ArdiQ", ratio(BULK_SENDER, "ardiq", senders.CALL_CPU), most=2.5),),
     ),
     "bulk": Cell(
         "`bulk` of 1,000 confirmed calls, against Celery's `apply_async` from 50 greenlets",

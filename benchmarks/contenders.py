@@ -330,6 +330,7 @@ CONTENDERS = {
     ),
     "saq": Contender(environment="saq", command="saq benchmarks.apps.saq.settings --quiet", app="saq", tasks=10_000),
     "greenworker (sender)": replace(_GREENWORKER, environment="greenworker-lean", package="greenworker"),
+    "greenworker (bulk)": replace(_LEAN, app="greenworker_bulk"),
     "greenworker (PostgreSQL)": replace(_GREENWORKER, app="greenworker_bulk", tasks=50_000),
     "pgqueuer": Contender(
         "pgqueuer",

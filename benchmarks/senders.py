@@ -8,16 +8,17 @@ from benchmarks.stand import Stand
 from benchmarks.trial import Figures, Trial
 
 CALLS = 10_000
+CALLS_IN_BULK = 200_000
 CALL_CPU = "CPU µs a call"
 FIRST_CPU = "CPU seconds to start and send one"
 
 
-def calls(trial: Trial) -> Figures:
+def calls(trial: Trial, *, count: int = CALLS) -> Figures:
     """Measure a program that sends one task, and by how much one that sends many takes longer."""
     with trial.stand("redis") as stand:
         first = _cpu_seconds(stand, 1)
-        many = _cpu_seconds(stand, 1 + CALLS)
-    return {CALL_CPU: 1e6 * (many - first) / CALLS, FIRST_CPU: first}
+        many = _cpu_seconds(stand, 1 + count)
+    return {CALL_CPU: 1e6 * (many - first) / count, FIRST_CPU: first}
 
 
 def _cpu_seconds(stand: Stand, count: int) -> float:

@@ -27,10 +27,19 @@ from greenworker.app.remote.control import Control
 from greenworker.app.remote.events import Events
 from greenworker.app.result import AsyncResult, EagerResult, Result
 from greenworker.app.send import outages
-from greenworker.app.send.messages import MessageTemplates, id_of, new_message, send_options, sender_name, serializer_of
+from greenworker.app.send.messages import (
+    Arguments,
+    MessageTemplate,
+    MessageTemplates,
+    id_of,
+    new_message,
+    send_options,
+    sender_name,
+    serializer_of,
+)
 from greenworker.app.send.ordered import to_side_queue
 from greenworker.app.send.overrides import RECORDER, SendCall, apply_overrides, is_overridden, original
-from greenworker.app.send.routes import DESTINATION_KEYS, Router, queue_spec, route
+from greenworker.app.send.routes import DESTINATION_KEYS, Router, configured_route, queue_spec, route
 from greenworker.app.send.stale_locks import StaleLocks
 from greenworker.app.send.threads import call_in_thread, new_threads
 from greenworker.app.send.unique import add_lock, may_lock, publish_locked, with_own_lock
@@ -400,12 +409,36 @@ class Client(ABC):
             return self._addressed(message, merged)
         template = self._templates.find(name, merged, settings)
         if template is not None:
-            return template.outgoing(self.message(name, args, kwargs, {}), self._clock.utcnow())
+            return template.outgoing(self.message(name, args, kwargs, {}), self._clock.utcnow().timestamp())
         message = self.message(name, args, kwargs, merged)
         outgoing = self._addressed(message, merged)
         if outgoing.side is None:  # otherwise the arguments decide where it goes
             self._templates.add(merged, settings, message, outgoing)
         return outgoing
+
+    def prepare_series(self, name: str, calls: Sequence[Arguments], options: Mapping[str, Any]) -> Iterator[Outgoing]:
+        """Like ``prepare`` for each of ``calls``, but work out only once what they have in common."""
+        (args, kwargs), *others = calls
+        yield self.prepare(name, args, kwargs, options)  # this leaves a template, if the options allow one
+        if not others:
+            return
+        template = self._template_for_any_arguments(name, options)
+        if template is None:
+            for args, kwargs in others:
+                yield self.prepare(name, args, kwargs, options)
+        else:
+            message = self.message(name, None, None, {})
+            yield from template.series(message, others, self._clock.utcnow().timestamp())
+
+    def _template_for_any_arguments(self, name: str, options: Mapping[str, Any]) -> MessageTemplate | None:
+        """Return the template for calls with ``options``, unless their arguments may decide more than their bodies."""
+        settings = self.settings
+        task = self.tasks.find(name)
+        if self.router is not None or self.has_typed_tasks or may_lock(task, settings):
+            return None
+        routed = configured_route(settings.routes, name)
+        merged = send_options(name, task, cast(SendOptions, options), routed)
+        return self._templates.find(name, merged, settings)
 
     def prepare_all(
         self, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: Mapping[str, Any]

@@ -65,6 +65,9 @@ class CeleryClient(App):
         options = route(self.celery, name, args, kwargs, options, self.settings.routes)
         return super().prepare(name, args, kwargs, options)
 
+    def _template_for_any_arguments(self, name: str, options: Any) -> None:
+        """Return None, because the project's routers may look at the arguments."""
+
     def prepare_all(self, name: str, args: Any, kwargs: Any, options: Any) -> list[Outgoing]:
         """See Client.prepare_all. Used for periodic tasks from INI files and for tasks sent after an election."""
         task = self.celery.tasks.get(name)

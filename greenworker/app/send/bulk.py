@@ -12,7 +12,7 @@ from typing import Any
 from greenworker.app.client import Client
 from greenworker.app.result import AsyncResult
 from greenworker.app.send import outages
-from greenworker.app.send.messages import id_of
+from greenworker.app.send.messages import Arguments, id_of
 from greenworker.app.send.overrides import SendCall, apply_overrides, is_original, is_overridden
 from greenworker.app.send.unique import may_lock, publish_locked
 from greenworker.app.signature import Callee, Signature
@@ -77,11 +77,27 @@ def _prepare_lazily(
 
     Each is appended to ``prepared``, and its result to ``results``.
     """
+    for name, calls, options in _series(chunk):
+        for outgoing in app.prepare_series(name, calls, options):
+            prepared.append(outgoing)
+            results.append(app.result_of(outgoing, {}))
+            yield outgoing
+
+
+def _series(chunk: Sequence[_Parts]) -> list[tuple[str, list[Arguments], Mapping[str, Any]]]:
+    """Gather the arguments of consecutive calls that have the same name and options."""
+    series = []
+    calls: list[Arguments] = []
+    last_name = last_options = None
     for name, args, kwargs, options in chunk:
-        outgoing = app.prepare(name, args, kwargs, options)
-        prepared.append(outgoing)
-        results.append(app.result_of(outgoing, {}))
-        yield outgoing
+        # Comparing the values would take as long as it saves, and could run the project's code.
+        has_same_options = options is last_options or not (options or last_options)
+        if name != last_name or not has_same_options:
+            calls = []
+            series.append((name, calls, options))
+            last_name, last_options = name, options
+        calls.append((args, kwargs))
+    return series
 
 
 def _bulk_error(
@@ -116,12 +132,6 @@ def _chunks(app: Client, calls: Iterable[Call]) -> Iterator[list[_Parts]]:
 
 
 def _parts(app: Client, call: Call) -> _Parts:
-    if isinstance(call, Mapping):
-        signature = call if isinstance(call, Signature) else Signature(call)
-        if signature.subtask_type is not None:
-            raise TypeError(f"bulk: expected single tasks, got a {signature.subtask_type}; send it with apply_async")
-        _check_arguments(app, signature.task, signature.args, signature.kwargs)
-        return signature.task, signature.args, signature.kwargs, signature.options
     if isinstance(call, (tuple, list)) and 1 <= len(call) <= 4:
         parts: list[Any] = [*call, None, None, None]
         task, args, kwargs, options = parts[:4]
@@ -129,6 +139,12 @@ def _parts(app: Client, call: Call) -> _Parts:
         if not isinstance(task, str):  # as with ``send_task``, a name may stand for a task of another program
             _check_arguments(app, name, args, kwargs)
         return name, args, kwargs, options or {}
+    if isinstance(call, Mapping):  # last, because this check takes longest
+        signature = call if isinstance(call, Signature) else Signature(call)
+        if signature.subtask_type is not None:
+            raise TypeError(f"bulk: expected single tasks, got a {signature.subtask_type}; send it with apply_async")
+        _check_arguments(app, signature.task, signature.args, signature.kwargs)
+        return signature.task, signature.args, signature.kwargs, signature.options
     raise TypeError(f"bulk: expected a signature or (task, args, kwargs, options), got {call!r}")
 
 

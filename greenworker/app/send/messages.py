@@ -11,7 +11,7 @@ import os
 import socket
 import sys
 import warnings
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from types import MappingProxyType
 from typing import Any, cast
@@ -26,13 +26,15 @@ from greenworker.broker.publisher import Outgoing
 from greenworker.errors import MalformedMessage
 from greenworker.protocol import fields
 from greenworker.protocol.display import bounded_repr
-from greenworker.protocol.lineage import ANCESTORS, note_ancestors
+from greenworker.protocol.lineage import note_ancestors
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, embed, encode_body
 from greenworker.protocol.signing import SIGNATURE_HEADER
 from greenworker.settings.model import Settings
 
 _PACKAGE_PREFIX = f"{__name__.partition('.')[0]}."
 NOTHING_ROUTED: Mapping[str, Any] = MappingProxyType({})
+
+type Arguments = tuple[Sequence[Any] | None, Mapping[str, Any] | None]  # the args and kwargs of a call
 
 ROUTED = (*DESTINATION_KEYS, "priority")
 
@@ -336,7 +338,8 @@ class MessageTemplate:
         self._settings = settings
         self._destination = outgoing.routing_key, outgoing.exchange, outgoing.queue
         self._headers = {**outgoing.envelope.headers, "argsrepr": "", "kwargsrepr": ""}
-        self._headers.pop(ANCESTORS, None)
+        for name in message.headers:  # they name the task that has sent this call
+            self._headers.pop(name, None)
         self._properties = dict(outgoing.envelope.properties)
         self._time_limits = message.time_limit, message.soft_time_limit
         self._argsrepr, self._kwargsrepr = options.get("argsrepr"), options.get("kwargsrepr")
@@ -348,7 +351,7 @@ class MessageTemplate:
         """Return True if this template applies to a call with ``options``."""
         return settings is self._settings and options == self._options and _value_types(options) == self._value_types
 
-    def outgoing(self, message: TaskMessage, sent_at: datetime) -> Outgoing:
+    def outgoing(self, message: TaskMessage, timestamp: float) -> Outgoing:
         """Build a message from the template and the arguments, lineage, ``origin`` and ``reply_to`` of ``message``.
 
         Raises EncodeError.
@@ -366,16 +369,30 @@ class MessageTemplate:
             "argsrepr": bounded_repr(args) if self._argsrepr is None else self._argsrepr,
             "kwargsrepr": bounded_repr(kwargs) if self._kwargsrepr is None else self._kwargsrepr,
             "origin": message.origin,
+            **message.headers,
         }
-        if ANCESTORS in message.headers:
-            headers[ANCESTORS] = message.headers[ANCESTORS]
         properties = {
             **self._properties,
             "correlation_id": message.correlation_id or message.id,
             "reply_to": message.reply_to or "",
-            "timestamp": int(sent_at.timestamp()),
+            "timestamp": int(timestamp),
         }
         return Outgoing(Envelope(body, content_type, content_encoding, headers, properties), *self._destination)
+
+    def series(self, message: TaskMessage, calls: Iterable[Arguments], timestamp: float) -> Iterator[Outgoing]:
+        """Yield a message for each of ``calls``, which differs from ``message`` only in its id and arguments.
+
+        This changes ``message``, because a new one for each call would take a fifth longer.
+        """
+        is_root = message.root_id == message.id
+        for args, kwargs in calls:
+            message.id = new_id()
+            message.correlation_id = message.id
+            if is_root:
+                message.root_id = message.id
+            message.args = _sequence(message.task, args)
+            message.kwargs = _mapping(message.task, kwargs)
+            yield self.outgoing(message, timestamp)
 
 
 def _value_types(options: SendOptions) -> list[type]:

@@ -24,7 +24,6 @@ import os
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import groupby
 from typing import NamedTuple
 
@@ -50,7 +49,7 @@ from greenworker.broker.redis.connection import (
 )
 from greenworker.broker.redis.consumer.source import RedisSource
 from greenworker.broker.redis.keys import PARKED, UNACKED, UNACKED_INDEX, published_key, queue_keys
-from greenworker.broker.redis.message import pack
+from greenworker.broker.redis.message import new_tag, pack
 from greenworker.broker.redis.routing import Router, list_ttl
 from greenworker.broker.redis.scripts import PUBLISH, Argument
 from greenworker.errors import BrokerError, PublishError, RefusedError
@@ -145,7 +144,9 @@ class RedisPublisher:
 
     def _publish_batch(self, messages: Sequence[Outgoing], deadline: float) -> None:
         timeout = deadline - time.monotonic()
-        self._publish([_BatchEntry(message, _pack(message)) for message in messages], timeout)
+        prefix = new_tag()  # for all of them, which saves each a system call
+        entries = [_BatchEntry(each, _pack(each, f"{prefix}-{number}")) for number, each in enumerate(messages)]
+        self._publish(entries, timeout)
 
     def replace(self, replacements: Sequence[Replacement], timeout: float | None = None) -> None:
         """Like ``Publisher.replace``, in one script.
@@ -276,8 +277,8 @@ class RedisPublisher:
         raise batch.error(reason) from exc
 
 
-def _pack(message: Outgoing) -> bytes:
-    return pack(message.envelope, message.exchange, message.routing_key)
+def _pack(message: Outgoing, tag: str = "") -> bytes:
+    return pack(message.envelope, message.exchange, message.routing_key, tag)
 
 
 def _is_empty(conn: RedisConnection, queue: str, timeout: float) -> bool:
@@ -348,7 +349,9 @@ def _send(producer: _Producer, batch: _Batch, timeout: float) -> list[bool]:
     lists: list[str] = []
     arguments: list[Argument] = []
     broadcasts: list[Command] = []
-    for placement, entries in groupby(batch.entries, partial(_placement, router)):
+    for _, alike in groupby(batch.entries, _destination):
+        entries = list(alike)
+        placement = _placement(router, entries[0])
         texts = [entry.text for entry in entries]
         if placement.channel:
             broadcasts += [("PUBLISH", placement.channel, text) for text in texts]
@@ -386,6 +389,24 @@ class _Placement(NamedTuple):
     def script_arguments(self, texts: Sequence[bytes]) -> list[Argument]:
         """Return a series' arguments, in the order in which PUBLISH reads them."""
         return [self.held_key, self.tag, self.delay, self.list_ttl, len(self.lists), len(texts), *texts]
+
+
+def _destination(entry: _BatchEntry) -> object:
+    """Return all that decides the entry's placement, which is quicker to compare than that is to work out."""
+    if entry.delivery is not None:
+        return entry  # it equals no other
+    message = entry.outgoing
+    priority = message.envelope.properties.get("priority")
+    when = (message.delay, message.is_first)
+    return (
+        message.exchange,
+        message.exchange_type,
+        message.routing_key,
+        message.queue,
+        message.mandatory,
+        priority,
+        when,
+    )
 
 
 def _placement(router: Router, entry: _BatchEntry) -> _Placement:

@@ -13,6 +13,8 @@ import pytest
 
 from greenworker.broker.delivery import QueueSpec, Settlement
 from greenworker.broker.publisher import Outgoing, Replacement
+from greenworker.broker.redis.keys import PARKED, queue_key
+from greenworker.broker.redis.message import unpack
 from greenworker.broker.redis.publisher import RedisPublisher
 from greenworker.errors import EncodeError, PublishError
 from tests.support import speed
@@ -43,6 +45,17 @@ def test_batch_markers_do_not_accumulate(redis_url: str, publisher: RedisPublish
     keys = Keys(redis_url)
     [note] = keys.redis.keys("greenworker:published:*")
     assert 0 < keys.redis.ttl(note) <= 80
+
+
+def test_each_message_of_a_batch_has_its_own_place_and_tag(redis_url: str, publisher: RedisPublisher) -> None:
+    other = QueueSpec("other")
+    kinds = [{}, {}, {"priority": 9}, {"queue": other}, {"queue": other, "delay": 600.0}, {}]
+    publisher.publish([outgoing(number, **kind) for number, kind in enumerate(kinds)])
+    redis = Keys(redis_url).redis
+    lists = [redis.lrange(key, 0, -1) for key in (QUEUE.name, queue_key(QUEUE.name, 9), "other")]
+    assert [[number_of(unpack(raw, "")) for raw in reversed(each)] for each in lists] == [[0, 1, 5], [2], [3]]
+    assert redis.zcard(PARKED) == 1
+    assert len({json.loads(raw)["properties"]["delivery_tag"] for each in lists for raw in each}) == 5
 
 
 def test_exchanges_route_as_kombu_routes(redis_url: str, publisher: RedisPublisher) -> None:

@@ -10,6 +10,7 @@ from typing import Any, cast
 import pytest
 
 from greenworker import App, BulkError
+from greenworker.app.context import TaskContext, running
 from greenworker.app.send.bulk import CHUNK
 from greenworker.broker.limits.store import ClaimResult, LimitStore, PermitClaim
 from greenworker.broker.publisher import Outgoing
@@ -111,6 +112,19 @@ def test_bulk_messages_match_single_sends(options: dict[str, Any], keys: tuple[s
         single = project.app.send_task("shop.add", args, kwargs, **options, task_id=result.id)
         assert single.ignored == result.ignored
         assert dataclasses.astuple(project.publisher.sent[-1]) == dataclasses.astuple(outgoing)
+
+
+def test_bulk_gives_each_call_its_own_name_options_and_lineage(project: Project) -> None:
+    urgent = {"priority": 7}
+    kinds = [("a", {})] * 3 + [("a", urgent)] * 3 + [("b", urgent)] * 3 + [("b", None), ("b", {})]
+    with running(TaskContext(id="parent", root_id="root", task="shop.parent")):
+        results = project.app.bulk((name, [number], None, options) for number, (name, options) in enumerate(kinds))
+    messages = project.publisher.messages
+    expected = [(name, [number], 7 if options else 0) for number, (name, options) in enumerate(kinds)]
+    assert [(each.task, each.args, each.priority) for each in messages] == expected
+    assert {(each.root_id, each.parent_id) for each in messages} == {("root", "parent")}
+    assert [each.correlation_id for each in messages] == [each.id for each in results]
+    assert len({each.id for each in results}) == len(kinds)
 
 
 def test_bulk_keeps_explicit_task_ids(project: Project) -> None:

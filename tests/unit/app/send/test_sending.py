@@ -18,6 +18,7 @@ from greenworker.app.context import CURRENT, TaskContext, running
 from greenworker.app.send import messages
 from greenworker.app.send.messages import new_id
 from greenworker.errors import EncodeError
+from greenworker.protocol.debounce import CALLED_BY
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, decode_task
 from greenworker.settings.model import Origin, Settings, TaskSettings
 from greenworker.settings.named import QueueSettings
@@ -113,6 +114,16 @@ def test_message_template_reflects_changes_between_calls(project: Project) -> No
         app.use_publisher(publisher)
         task.delay(8)
     assert (publisher.sent[-1].routing_key, publisher.last.content_type) == ("other", "application/x-yaml")
+
+
+def test_each_task_that_sends_a_debounced_call_is_named_as_its_caller(project: Project) -> None:
+    task = project.app.task(add, name="shop.add", debounce="5s")
+    project.app.debounced = frozenset({task.name})  # as in a worker
+    for parent in ("first", "second"):
+        with running(TaskContext(id=parent, task="shop.parent")):
+            task.delay(1)
+    task.delay(1)
+    assert [each.headers.get(CALLED_BY) for each in project.publisher.messages] == ["first", "second", None]
 
 
 def test_template_cache_is_bounded(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
