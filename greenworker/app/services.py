@@ -29,13 +29,13 @@ from greenworker.broker.limits.store import LimitStore, LimitStoreOptions
 from greenworker.broker.publisher import Publisher, PublisherOptions
 from greenworker.broker.results.store import NullResults, ResultsOptions, ResultStore
 from greenworker.broker.results.watcher import ResultWatcher
-from greenworker.broker.task_stores import CONTROL_STATE, RevokeStore, StartLog
+from greenworker.broker.task_stores import CONTROL_STATE, REVOKED, RevokeStore, StartLog
 from greenworker.errors import AppError, BrokerError, SettingsError
 from greenworker.protocol.control_state import PersistedCommand, latest_commands
 from greenworker.protocol.results import ResultMeta
 from greenworker.settings.kinds import ValueKind
 from greenworker.settings.load import load_settings
-from greenworker.settings.model import Settings
+from greenworker.settings.model import DEFAULT_CONTROL_EXCHANGE, Settings
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.state import NO_DIRECTORY, STARTS_FILE, state_directory, with_urls
 from greenworker.settings.urls import BROKER_URLS, NO_RESULTS, RESULTS_URL, database_path, is_rpc
@@ -269,7 +269,9 @@ def open_publisher(settings: Settings) -> Publisher:
     if driver_class_for(settings.broker.url[0]).can_release:  # no other broker has ``ordered``
         store = Lazy(functools.partial(_store_for_marks, settings, publisher))
         publisher = MarkingPublisher(publisher, store, settings.broker.publish_timeout)
-    with_events = SentEventPublisher(publisher, settings.broker.url[0]) if settings.events.sent else publisher
+    with_events = publisher
+    if settings.events.sent:
+        with_events = SentEventPublisher(publisher, settings.broker.url[0], settings.events.exchange)
     return SignallingPublisher(with_events, settings.security.keys)
 
 
@@ -325,14 +327,22 @@ def start_log(settings: Settings) -> StartLog:
     return SqliteStarts(folder / STARTS_FILE, settings.broker.file_group)
 
 
+def stored_topic(settings: Settings, topic: str) -> str:
+    """Return the name under which ``topic`` is stored. Stored commands must reach only the nodes that live ones do."""
+    namespace = settings.cluster.control_exchange
+    if namespace == DEFAULT_CONTROL_EXCHANGE:
+        return topic
+    return f"{namespace}.{topic}"
+
+
 def revoke_store(settings: Settings) -> RevokeStore:
     """Return the broker's store of revokes for workers that start later. Add a revoke before broadcasting it."""
-    return driver_for(settings).revoke_store()
+    return driver_for(settings).revoke_store(stored_topic(settings, REVOKED))
 
 
 def control_state_store(settings: Settings) -> RevokeStore:
     """Return the broker's store of control state (protocol/control_state.py) for workers that start later."""
-    return driver_for(settings).revoke_store(CONTROL_STATE)
+    return driver_for(settings).revoke_store(stored_topic(settings, CONTROL_STATE))
 
 
 def failed_store(settings: Settings) -> FailedStore | None:

@@ -128,8 +128,8 @@ class Driver:
 
         return KombuPurger(self.connect())
 
-    def keep_paused(self, queues: Sequence[QueueSpec], options: PublisherOptions) -> None:
-        """Use the side queues of paused tasks and the stored commands, if the broker may delete unused queues."""
+    def keep_paused(self, queues: Sequence[QueueSpec], topic: str, options: PublisherOptions) -> None:
+        """Use the side queues of paused tasks and the commands in ``topic``, if the broker may delete unused queues."""
 
     def read_parked(self, queues: Sequence[str], options: PublisherOptions) -> Generator[tuple[str, Envelope]]:
         """Yield the parked messages of ``queues`` with their queue, if the broker can list them.

@@ -23,7 +23,7 @@ from greenworker.base.threads import IDLE_INTERVAL, LoopThread
 from greenworker.broker.drivers import native_driver_class
 from greenworker.broker.publisher import Outgoing, Publisher
 from greenworker.errors import BrokerError, PublishError, RefusedError, StateFolderError
-from greenworker.protocol.events import EXCHANGE, EncodedEvent, encode_event, encode_events, is_task_event
+from greenworker.protocol.events import EncodedEvent, encode_event, encode_events, is_task_event
 
 logger = logging.getLogger(__name__)
 
@@ -95,12 +95,14 @@ class EventDispatcher:
         hostname: str,
         clock: LamportClock,
         *,
+        exchange: str,
         task_events: bool,
         buffer: EventBuffer,
     ) -> None:
         self.on_switch: Callable[[], None] = lambda: None
         self._task_events = task_events
         self._publisher = publisher
+        self._exchange = exchange
         self._exchange_type = native_driver_class(broker_url).events_exchange
         self._hostname = hostname
         self._clock = clock
@@ -241,11 +243,13 @@ class EventDispatcher:
         return messages
 
     def _message(self, events: Sequence[EncodedEvent]) -> Outgoing:
-        return event_message(events, self._hostname, self._clock, self._exchange_type)
+        return event_message(events, self._hostname, self._clock, self._exchange, self._exchange_type)
 
 
-def event_message(events: Sequence[EncodedEvent], hostname: str, clock: LamportClock, exchange_type: str) -> Outgoing:
+def event_message(
+    events: Sequence[EncodedEvent], hostname: str, clock: LamportClock, exchange: str, exchange_type: str
+) -> Outgoing:
     """Return the message for one event or for several task events. ``hostname`` is the sender's node name."""
     last = clock.adjust(clock.value + len(events) - 1)  # one tick per event, taking the clock's lock only once
     routing_key, envelope = encode_events(events, hostname, os.getpid(), last - len(events) + 1)
-    return Outgoing(envelope, routing_key, EXCHANGE, mandatory=False, exchange_type=exchange_type)
+    return Outgoing(envelope, routing_key, exchange, mandatory=False, exchange_type=exchange_type, is_event=True)

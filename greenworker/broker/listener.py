@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from amqp.exceptions import ResourceLocked
@@ -68,6 +68,7 @@ class Listener:
         self._connect = connect
         self._on_reconnect = on_reconnect
         self._subscriptions: list[Subscription] = []
+        self._exchanges: set[str] = set()  # those of the subscriptions, for messages about permissions
         self._mailbox: Any = None
         self._on_open: Callable[[int | None], None] = lambda others: None
         self._attempted = threading.Event()  # set when a connection attempt has finished
@@ -214,7 +215,7 @@ class Listener:
         except BaseException as exc:
             kombu.collect()
             if isinstance(exc, connection.errors) and not isinstance(exc, NoBroadcastsError):
-                raise _broker_error(kombu, exc) from exc
+                raise _broker_error(kombu, exc, self._exchanges) from exc
             raise
         self._connection = connection
         self._has_listened = True
@@ -238,6 +239,7 @@ class Listener:
 
     def _consume(self, connection: ListeningConnection, channel: Any, subscription: Subscription) -> None:
         queue = subscription.queue(connection.kombu)
+        self._exchanges.add(queue.exchange.name)
         on_conflict = subscription.on_conflict
         # If two nodes with the same name both receive the Mingle step's next broadcast, their replies reveal the
         # conflict, so there is no need to wait here.
@@ -284,7 +286,7 @@ class Listener:
                 known_sockets = sockets or known_sockets
                 self._record_success()
         except connection.errors as exc:
-            raise _broker_error(connection.kombu, exc) from exc
+            raise _broker_error(connection.kombu, exc, self._exchanges) from exc
 
     def _close(self) -> None:
         self.native_client = None
@@ -308,9 +310,10 @@ def _guarded(on_message: Callable[[Any], None]) -> Callable[[Any], None]:
     return handle
 
 
-def _broker_error(connection: Any, exc: Exception) -> BrokerError:
+def _broker_error(connection: Any, exc: Exception, exchanges: Collection[str]) -> BrokerError:
     """Return the BrokerError for ``exc``. If the broker denied access, name the required permissions."""
     text = f"{type(exc).__name__}: {exc}"
     if isinstance(exc, tuple(connection.channel_errors)):
-        text += "; the worker needs permission to declare and read celery.pidbox and NODE.celery.pidbox"
+        names = " and ".join(sorted(exchanges))
+        text += f"; the worker needs permission to declare and read {names}, and its own queue for each"
     return BrokerError(text)

@@ -39,6 +39,7 @@ class Outgoing:
     exchange_type: str = ""
     fallback: Callable[[], Outgoing] | None = None
     needs_sent_event: bool = True  # False if Celery's client has built it, which sends that event itself
+    is_event: bool = False  # whether it holds events, which are only for those who listen now
     side: SideQueue | None = None
     is_first: bool = False  # whether it goes to the front of its queue; requires Driver.can_release, and no delay
 

@@ -41,7 +41,6 @@ from greenworker.celery_compat.client import CeleryClient, is_task, outgoing_tas
 from greenworker.celery_compat.requests import CeleryRequest, own_request
 from greenworker.errors import AppError, BrokerError
 from greenworker.execution.request import current_request
-from greenworker.protocol import events
 from greenworker.protocol.debounce import CALLED_BY
 from greenworker.protocol.display import MAX_REPR_CHARS
 from greenworker.protocol.redaction import is_redacted
@@ -199,7 +198,7 @@ class ProducerProxy:
         if is_task(body, options) and self._has_own_retry_policy(options):
             return self._publish_with_kombu(body, options, timeout=None)
         if self._producers.use_publisher:
-            if CURRENT.get() is not None and _is_event(body, options):
+            if CURRENT.get() is not None and _is_event(body, options, self._app.settings.events.exchange):
                 self._app.tell_event(body["type"], {key: body[key] for key in body if key not in _WORKER_FIELDS})
                 return None
             declare = options.get("declare") or ()
@@ -295,8 +294,8 @@ def _mark_call_by_task(debounced: frozenset[str], options: dict[str, Any]) -> No
         options["headers"] = {**headers, CALLED_BY: request.id}
 
 
-def _is_event(body: Any, options: Mapping[str, Any]) -> bool:
-    return options.get("exchange") == events.EXCHANGE and isinstance(body, dict) and "type" in body
+def _is_event(body: Any, options: Mapping[str, Any], exchange: str) -> bool:
+    return options.get("exchange") == exchange and isinstance(body, dict) and "type" in body
 
 
 class LazyConnection:

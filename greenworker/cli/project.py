@@ -21,6 +21,7 @@ from greenworker.base.platforms import IS_LINUX
 from greenworker.cli.celery_variables import APPLY_VARIABLE, flags_from_variables
 from greenworker.cli.django_project import django_app, settings_module, uses_django_tasks
 from greenworker.cli.output import warn, warn_about_settings
+from greenworker.cli.pool_choice import expects_celery
 from greenworker.errors import AppError, AppImportError, SettingsError
 from greenworker.service.logs import log_info_from
 from greenworker.settings.command_line import BROKER_SETTINGS, ExtraArguments, config_files, settings_from
@@ -295,16 +296,15 @@ def with_app_config_file(settings: Settings, app: App, namespace: argparse.Names
 def client_app(command: str, namespace: argparse.Namespace, *, always_import: bool = False) -> App:
     """Return an App with the settings of ``greenworker COMMAND``.
 
-    The user's app is imported if no setting specifies the broker, because its code may do so, for Django's tasks, or
-    with ``always_import``. Raise SettingsError for invalid settings, and AppError if an app given with ``-A`` cannot be
-    imported.
+    The user's app is imported if its code may say how to reach the workers, or with ``always_import``. Raise
+    SettingsError for invalid settings, and AppError if an app given with ``-A`` cannot be imported.
     """
     settings = settings_from(namespace)
     warn_about_settings(command, settings)
     app = App(f"greenworker {command}", set_as_current=False)
     needs_broker = settings.origin("broker", "url").is_default
     name = find_app_name(settings)
-    if name is not None and (needs_broker or always_import or uses_django_tasks(name)):
+    if name is not None and (always_import or _needs_import(settings, name)):
         try:
             app = load_project(name)
             settings = with_app_config_file(settings, app, namespace)
@@ -313,17 +313,40 @@ def client_app(command: str, namespace: argparse.Namespace, *, always_import: bo
                 raise
             if needs_broker:
                 _refuse_invalid_tasks(exc)
-            lacking = "broker, so the embedded broker is used" if needs_broker else "queues and result backend"
-            warn(command, f"{exc}\nCannot determine the app's {lacking}.")
+            warn(command, f"{exc}\nCannot determine the app's {_describe_unknown(settings, name)}.")
     app.use_settings(settings)
     return app
+
+
+def _needs_import(settings: Settings, name: str) -> bool:
+    """Return whether the settings leave it to the app ``name`` where its workers listen."""
+    needs_broker = settings.origin("broker", "url").is_default
+    return needs_broker or uses_django_tasks(name) or _needs_exchanges(settings, name)
+
+
+def _needs_exchanges(settings: Settings, name: str) -> bool:
+    """Return whether ``name`` may have exchanges of its own. The default ones could reach another project's workers."""
+    origins = settings.origin("cluster", "control_exchange"), settings.origin("events", "exchange")
+    is_unset = any(origin.is_default for origin in origins)
+    return is_unset and name != settings_module() and expects_celery(name)
+
+
+def _describe_unknown(settings: Settings, name: str) -> str:
+    if settings.origin("broker", "url").is_default:
+        return "broker, so the embedded broker is used"
+    if _needs_exchanges(settings, name):
+        return (
+            "queues, result backend and exchanges. If it sets control_exchange or event_exchange, this command reaches "
+            "the wrong workers: set [cluster] control_exchange and [events] exchange"
+        )
+    return "queues and result backend"
 
 
 def use_project_zone(command: str, namespace: argparse.Namespace) -> App | None:
     """Import and return the project if ``client_app`` has not, because Django sets the zone in which commands print."""
     settings = settings_from(namespace)
     name = find_app_name(settings)
-    if name is not None and not settings.origin("broker", "url").is_default:
+    if name is not None and not _needs_import(settings, name):
         try:
             project = load_project(name)
             project.use_settings(settings)  # which registers a Celery project's tasks

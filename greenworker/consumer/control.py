@@ -10,7 +10,7 @@ import glob
 import logging
 import time
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar
 
@@ -23,6 +23,7 @@ from greenworker.control.command_table import COMMANDS
 from greenworker.control.mailbox import Mailbox
 from greenworker.control.vitals import Vitals
 from greenworker.errors import EXIT_UNAVAILABLE, GreenworkerError
+from greenworker.settings.model import Settings
 
 logger = logging.getLogger(__name__)
 
@@ -43,11 +44,11 @@ class ControlStep(ConsumerStep[Consumer]):
     def create(self, consumer: Consumer) -> None:
         custom = {command.name: command for command in consumer.parts.app.node_commands}
         self.mailbox = Mailbox(consumer.node, consumer.parts.broadcasts, {**COMMANDS, **custom})
-        self._name = NodeNameGuard(consumer.parts.hostname, consumer.parts.settings.broker.accept)
+        self._name = NodeNameGuard(consumer.parts.hostname, consumer.parts.settings)
         handover, hostname = consumer.parts.handover, consumer.parts.hostname
 
         def queue(connection: Any) -> Any:
-            return node_queue(handover.mailbox_name(hostname))
+            return node_queue(handover.mailbox_name(hostname), consumer.parts.settings)
 
         def on_taken(connection: Any) -> None:
             if not handover.shares(hostname):
@@ -84,9 +85,9 @@ class NameTakenError(GreenworkerError):
 class NodeNameGuard:
     """Detects duplicate node names. Used by the thread that starts the listener, then by the listener's thread."""
 
-    def __init__(self, hostname: str, accept: Sequence[str]) -> None:
+    def __init__(self, hostname: str, settings: Settings) -> None:
         self._hostname = hostname
-        self._accept = accept
+        self._settings = settings
         self._is_ours = False
 
     def keep(self) -> None:
@@ -102,7 +103,7 @@ class NodeNameGuard:
             return
         other = _describe_node(self._ask(connection, "stats", STATS_TIMEOUT))
         if not self._is_ours:
-            pongs = ask(connection, Broadcast("ping"), timeout=PING_TIMEOUT, accept=self._accept)
+            pongs = ask(connection, Broadcast("ping"), self._settings, timeout=PING_TIMEOUT)
             nodes = {name for reply in pongs for name in reply}
             raise NameTakenError(f"a node named {self._hostname!r} is already running{other}", nodes)
         logger.error("Another node took this node's name while it was disconnected: %r%s", self._hostname, other)
@@ -111,7 +112,7 @@ class NodeNameGuard:
         """Return the reply of the node with this name, or None if there is none."""
         # With a destination, a node of release 0.12.0 would also reply to celery@HOST, which is not its name.
         broadcast = Broadcast(command, pattern=glob.escape(self._hostname), matcher="glob")
-        replies = list(ask(connection, broadcast, timeout=timeout, limit=1, accept=self._accept))
+        replies = list(ask(connection, broadcast, self._settings, timeout=timeout, limit=1))
         return replies[0].get(self._hostname) if replies else None
 
 

@@ -69,7 +69,7 @@ class Mingle(ConsumerStep[Consumer]):
         self._fetched: list[Any] = []  # the checksums of the lists fetched in this sync
         self._synced = threading.Event()  # set when tasks need not wait for more replies
         self._syncs = 0  # counts the syncs, so that one can tell whether a later one has begun
-        mailbox = node_queue(consumer.parts.hostname)
+        mailbox = node_queue(consumer.parts.hostname, consumer.parts.settings)
         consumer.listener.count_others(mailbox, self._begin)
 
     def start(self, consumer: Consumer) -> None:
@@ -139,14 +139,14 @@ class Mingle(ConsumerStep[Consumer]):
     def _exchange(self, consumer: Consumer, name: str, answer: dict[str, Any]) -> None:
         """Merge a node's reply, fetch its list if that is needed, and share the revokes that it lacks."""
         parts, checksum = consumer.parts, answer.get("checksum")
-        accept, hello = parts.settings.broker.accept, {"from_node": consumer.node.hostname}
+        settings, hello = parts.settings, {"from_node": consumer.node.hostname}
         _merge_reply(consumer, name, answer)
         if checksum is not None:
             if len(self._fetched) >= MAX_FETCHES or checksum in (*self._fetched, self._checksum):
                 return
             self._fetched.append(checksum)
             with self._connect(consumer) as connection:
-                replies = list(ask(connection, Broadcast("hello", hello, [name]), timeout=FETCH_TIMEOUT, accept=accept))
+                replies = list(ask(connection, Broadcast("hello", hello, [name]), settings, timeout=FETCH_TIMEOUT))
             answer = replies[0].get(name, {}) if replies else {}
             if not isinstance(answer, dict) or "revoked" not in answer:
                 self._fetched[-1] = None  # another node with this list may reply
@@ -156,7 +156,7 @@ class Mingle(ConsumerStep[Consumer]):
         if unknown := [each for each in self._unshared if each not in known]:
             self._unshared = [each for each in self._unshared if each in known]
             with self._connect(consumer) as connection:
-                send_command(connection, Broadcast("hello", {**hello, "revoked": unknown}), accept)
+                send_command(connection, Broadcast("hello", {**hello, "revoked": unknown}), settings)
 
     def _listen(self, consumer: Consumer, connection: Any, request: Broadcast) -> None:
         """Merge replies until all nodes have replied or the timeout expires."""
@@ -175,7 +175,7 @@ class Mingle(ConsumerStep[Consumer]):
                 return bool(known) and known <= answered | {own}
             return len(answered) >= others
 
-        with asking(connection, request, REPLY_TIMEOUT, consumer.parts.settings.broker.accept) as receive:
+        with asking(connection, request, consumer.parts.settings, REPLY_TIMEOUT) as receive:
             while not is_complete():
                 now = time.monotonic()
                 if now >= enough_at:

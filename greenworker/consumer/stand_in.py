@@ -14,7 +14,7 @@ from greenworker.consumer.consumer import Consumer
 from greenworker.execution.watchdog.blocking import LONG_BLOCK
 from greenworker.green.base import Backend
 from greenworker.green.stacks import log_without_locks
-from greenworker.protocol.events import EXCHANGE, encode_event, encode_events
+from greenworker.protocol.events import encode_event, encode_events
 
 logger = logging.getLogger(__name__)
 
@@ -41,8 +41,9 @@ class StandIn:
     def _serve(self, consumer: Consumer, client: Any) -> None:
         try:
             control: Any = consumer.blueprint.step("control")
+            namespace = consumer.parts.settings.cluster.control_exchange
             with ExitStack() as stack:
-                client.open(stack, f"{time.time_ns()}.{consumer.hostname}")
+                client.open(stack, f"{time.time_ns()}.{consumer.hostname}", namespace)
                 command = None
                 # A listener that reconnects pings its own name, and would take our reply for another node's.
                 while time.monotonic() < self._deadline and consumer.listener.native_client is client:
@@ -62,4 +63,4 @@ class StandIn:
             heart.due_at = time.monotonic() + heart.fields["freq"] - LONG_BLOCK
             event = encode_event("worker-heartbeat", {**heart.fields, "active": consumer.pool.busy})
             key, envelope = encode_events([event], consumer.hostname, os.getpid(), consumer.parts.logical_clock.value)
-            client.publish(envelope, EXCHANGE, key)
+            client.publish(envelope, consumer.parts.settings.events.exchange, key)

@@ -10,13 +10,14 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
-from greenworker.app.services import connection_options
+from greenworker.app.services import connection_options, stored_topic
 from greenworker.base.clock import LogThrottle, backoff
 from greenworker.bootsteps import ConsumerStep
 from greenworker.broker.connection import ConnectionLostError, LoginRefusedError
 from greenworker.broker.drivers import driver_class_for, make_source
 from greenworker.broker.listener import Subscription
 from greenworker.broker.source import Source, SourceOptions
+from greenworker.broker.task_stores import CONTROL_STATE, REVOKED
 from greenworker.consumer.actor import Agent
 from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.control import ControlStep
@@ -196,7 +197,10 @@ class DelayedDelivery(ConsumerStep[Consumer]):
         from greenworker.broker.amqp.keeper import QueueKeeper  # imported lazily: it needs py-amqp
 
         settings = consumer.parts.settings
-        self._keeper = QueueKeeper(settings.broker.url, connection_options(settings), lambda: consumer.queues.specs)
+        topics = [stored_topic(settings, topic) for topic in (REVOKED, CONTROL_STATE)]
+        self._keeper = QueueKeeper(
+            settings.broker.url, connection_options(settings), lambda: consumer.queues.specs, topics
+        )
 
     def start(self, consumer: Consumer) -> None:
         bind_delays(consumer.source, delayed_queues(consumer.app, consumer.queues.specs))

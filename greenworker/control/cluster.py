@@ -229,12 +229,13 @@ class Cluster:
         with self._lock:
             self.members.reset_deadlines(self._clock.monotonic())
             self._elections.withdraw()
-        return event_queue(connection, "worker.#", max_length=QUEUE_LENGTH)
+        return event_queue(connection, self._app.settings, "worker.#", max_length=QUEUE_LENGTH)
 
     def on_message(self, message: Any) -> None:
         """Handle one event."""
         try:
-            message.accept = {JSON}  # even if a project's auth serializer has disabled JSON in kombu
+            # This accepts JSON even if a project's auth serializer has disabled it in kombu.
+            message.accept = {JSON, self._app.settings.event_content_type}
             event = decode_node_event(message.payload)
             self._logical_clock.adjust(event.clock)
             with self._lock:

@@ -41,7 +41,7 @@ from greenworker.errors import (
 from greenworker.protocol.control_state import to_persisted
 from greenworker.protocol.display import bounded_text
 from greenworker.protocol.message import Envelope
-from greenworker.protocol.pidbox import REPLY_EXCHANGE, REPLY_EXPIRES, Command, decode_command, encode_reply
+from greenworker.protocol.pidbox import REPLY_EXPIRES, Command, decode_command, encode_reply, reply_exchange
 
 logger = logging.getLogger(__name__)
 
@@ -68,6 +68,8 @@ class Mailbox:
         self._node = node
         self._publisher = publisher
         self._commands = commands
+        self._namespace = node.settings.cluster.control_exchange
+        self._reply_exchange = reply_exchange(self._namespace)
         self._runner = CommandRunner()
         self._logged_at = float("-inf")  # monotonic; when a dropped message was last logged
         self._failed: set[str] = set()  # commands whose traceback was logged
@@ -77,7 +79,7 @@ class Mailbox:
         """Handle a kombu message: if it is addressed to this node, run its command and reply."""
         envelope = Envelope(message.body, message.content_type, message.content_encoding, message.headers, {})
         try:
-            command = decode_command(envelope, self._node.settings.broker.accept)
+            command = decode_command(envelope, self._node.settings.broker.accept, self._namespace)
             self._node.logical_clock.adjust(command.clock)
             name = self._addressed_as(command)
             if name is None and self._is_for_predecessor(command):
@@ -98,11 +100,11 @@ class Mailbox:
     def answer_ping(self, envelope: Envelope, publish: Callable[[Envelope, str, str], None]) -> None:
         """Reply if this is a ping for this node that the listener has not seen. Takes no lock: see StandIn."""
         with suppress(MalformedMessage):  # the listener gets it too, and reports it
-            command = decode_command(envelope, self._node.settings.broker.accept)
+            command = decode_command(envelope, self._node.settings.broker.accept, self._namespace)
             name = self._addressed_as(command)
             if command.method == IMMEDIATE_COMMAND and name and command.reply_to and self._claim(command, "stand-in"):
                 reply = encode_reply(name, {"ok": "pong"}, command, self._node.logical_clock.value)
-                publish(reply, REPLY_EXCHANGE, command.reply_to)
+                publish(reply, self._reply_exchange, command.reply_to)
 
     def _claim(self, ping: Command, claimant: str) -> bool:
         if len(self._claims) > MAX_CLAIMS:
@@ -174,9 +176,9 @@ class Mailbox:
             error = {"error": f"{command.method} ran, but its reply cannot be encoded: {exc}"}
             envelope = encode_reply(name, error, command, clock)
         broker_url = self._node.settings.broker.url[0]
-        queue = driver_class_for(broker_url).reply_queue(f"{command.reply_to}.{REPLY_EXCHANGE}", REPLY_EXPIRES)
+        queue = driver_class_for(broker_url).reply_queue(f"{command.reply_to}.{self._reply_exchange}", REPLY_EXPIRES)
         try:
-            outgoing = Outgoing(envelope, command.reply_to, REPLY_EXCHANGE, queue, mandatory=False)
+            outgoing = Outgoing(envelope, command.reply_to, self._reply_exchange, queue, mandatory=False)
             self._publisher.publish([outgoing], REPLY_TIMEOUT)
         except (BrokerError, StateFolderError) as exc:
             # RabbitMQ refuses a message whose queue is being deleted, as that of a sender which has enough replies is.

@@ -24,7 +24,6 @@ from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.fields import MAX_CLOCK, invalid, required_text
 from greenworker.protocol.message import Envelope, TaskMessage
 
-EXCHANGE = "celeryev"
 NODE_EVENT_PREFIX = "worker-"
 MAX_INTERVAL = 86_400.0  # seconds between two heartbeats
 MAX_NAME_BYTES = 255

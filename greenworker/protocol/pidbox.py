@@ -2,7 +2,7 @@
 
 A command is a mapping with ``method`` and ``arguments``. ``destination`` (node names), or ``pattern`` and ``matcher``,
 select the recipients; ``reply_to`` and ``ticket`` address the reply. A reply maps the node's name to the command's
-return value.
+return value. A *namespace* is ``[cluster] control_exchange``, after which both exchanges are named.
 """
 
 from __future__ import annotations
@@ -20,9 +20,6 @@ from greenworker.protocol.display import bounded_repr
 from greenworker.protocol.message import Envelope
 from greenworker.protocol.serialization import decode, encode
 
-NAMESPACE = "celery"  # Celery's ``control_exchange``
-EXCHANGE = f"{NAMESPACE}.pidbox"
-REPLY_EXCHANGE = f"reply.{NAMESPACE}.pidbox"
 REPLY_EXPIRES = 10  # seconds; kombu's reply queues outlive their client by the same time
 MAX_BODY_BYTES = 4 * 1024 * 1024  # twice the size of the 50,000 revoked ids that nodes exchange
 TRANSIENT = 1
@@ -38,7 +35,7 @@ class Command:
     destination: Collection[str] | None
     pattern: str | None
     matcher: str | None
-    reply_to: str | None  # the routing key in REPLY_EXCHANGE; None if no reply is expected
+    reply_to: str | None  # the routing key in the reply exchange; None if no reply is expected
     ticket: str | None
     clock: int
     expires: float
@@ -49,7 +46,17 @@ class Command:
         return f"{self.method}({arguments})"
 
 
-def decode_command(envelope: Envelope, accept: Collection[str]) -> Command:
+def command_exchange(namespace: str) -> str:
+    """Return the name of the fanout exchange to which commands are sent."""
+    return f"{namespace}.pidbox"
+
+
+def reply_exchange(namespace: str) -> str:
+    """Return the name of the direct exchange to which replies are sent."""
+    return f"reply.{namespace}.pidbox"
+
+
+def decode_command(envelope: Envelope, accept: Collection[str], namespace: str) -> Command:
     """Decode the command in ``envelope``. Invalid input raises MalformedMessage, never any other exception."""
     if len(envelope.body) > MAX_BODY_BYTES:
         raise MalformedMessage(f"body: expected at most {MAX_BODY_BYTES} bytes, got {len(envelope.body)}")
@@ -65,7 +72,7 @@ def decode_command(envelope: Envelope, accept: Collection[str]) -> Command:
         destination=destination,
         pattern=fields.text(body.get("pattern"), "pattern"),
         matcher=fields.text(body.get("matcher"), "matcher"),
-        reply_to=_reply_address(_mapping(body.get("reply_to"), "reply_to")),
+        reply_to=_reply_address(_mapping(body.get("reply_to"), "reply_to"), reply_exchange(namespace)),
         ticket=fields.text(body.get("ticket"), "ticket"),
         clock=_clock(envelope.headers.get("clock")),
         expires=_expires(envelope.headers.get("expires")),
@@ -88,11 +95,11 @@ def _mapping(value: Any, name: str) -> Mapping[str, Any]:
     return value
 
 
-def _reply_address(reply_to: Mapping[str, Any]) -> str | None:
+def _reply_address(reply_to: Mapping[str, Any], exchange: str) -> str | None:
     if not reply_to:
         return None
-    if reply_to.get("exchange") != REPLY_EXCHANGE:  # a reply must never be routed to a task queue
-        raise fields.invalid("reply_to.exchange", REPLY_EXCHANGE, reply_to.get("exchange"))
+    if reply_to.get("exchange") != exchange:  # a reply must never be routed to a task queue
+        raise fields.invalid("reply_to.exchange", exchange, reply_to.get("exchange"))
     return fields.required_text(reply_to.get("routing_key"), "reply_to.routing_key", fields.MAX_ID_BYTES)
 
 

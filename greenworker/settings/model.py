@@ -48,6 +48,8 @@ SERIALIZERS = ("json", "yaml", "msgpack", "pickle")
 LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 OriginKind = Literal["default", "project", "file", "environment", "override"]
 
+DEFAULT_CONTROL_EXCHANGE = "celery"
+_EXCHANGE = one_word("NAME", "a name without spaces")
 _FILE = Text("FILE", "a file path", r"[^\n\0]{1,4096}")
 _KEYS = Names(
     "KEY,...",
@@ -336,6 +338,12 @@ class EventsSettings:
         Boolean(),
         "Send a task-sent event for each published task, so that monitors see tasks before a worker receives them.",
     )
+    exchange: str = setting(
+        "celeryev",
+        _EXCHANGE,
+        "The exchange for events and heartbeats. Projects that share a broker see each other's events unless their "
+        "exchanges differ.",
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -343,6 +351,12 @@ class ClusterSettings:
     """How this node interacts with other greenworker and Celery nodes."""
 
     control: bool = setting(True, Boolean(), "Respond to remote-control commands.")
+    control_exchange: str = setting(
+        DEFAULT_CONTROL_EXCHANGE,
+        _EXCHANGE,
+        "Remote control uses the exchanges NAME.pidbox and reply.NAME.pidbox. Projects that share a broker obey each "
+        "other's commands unless their names differ.",
+    )
     heartbeat_interval: float = setting(
         15.0,
         Duration(),
@@ -590,6 +604,10 @@ class Settings:
     redis_tls: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
     # Not a setting: the pool that Celery's own worker would use, or None if the app is not a Celery project.
     celery_pool: str | None = field(default=None, repr=False, compare=False)
+    # Not a setting: a Celery project's event_queue_prefix, on which its permissions in RabbitMQ may depend.
+    event_queue_prefix: str = field(default="celeryev", repr=False, compare=False, kw_only=True)
+    # Not a setting: the content type of that project's event_serializer, in which Celery's nodes send their events.
+    event_content_type: str = field(default="application/json", repr=False, compare=False, kw_only=True)
 
     def origin(self, section: str, key: str) -> Origin:
         """Return the origin of ``[section] key``. The section of a queue is ``queue NAME``."""

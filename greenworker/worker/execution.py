@@ -547,6 +547,7 @@ def _event_dispatcher(worker: WorkController, broadcasts: Publisher, logical_clo
         worker.settings.broker.url[0],
         worker.hostname,
         logical_clock,
+        exchange=settings.exchange,
         task_events=settings.tasks,
         buffer=EventBuffer(settings.buffer_limit, settings.buffer_bytes, make_lock),
     )

@@ -14,7 +14,7 @@ from greenworker.settings import table
 
 SETTINGS = "settings keys"
 PATCHES = "replaced attributes of other packages"
-RECORDED = {SETTINGS: 210, PATCHES: 287}
+RECORDED = {SETTINGS: 212, PATCHES: 287}
 
 
 def count() -> dict[str, int]:

@@ -179,13 +179,13 @@ _PURPOSES = (
     _Purpose(
         "Logs and monitoring",
         described="[log] level format file [http] listen token [events] tasks",
-        rare="""[log] tasks color [http] tls_cert tls_key [events] sent buffer_limit buffer_bytes [guardian] block_after
-            [worker] observe_calls time_breakdown""",
+        rare="""[log] tasks color [http] tls_cert tls_key [events] sent exchange buffer_limit buffer_bytes
+            [guardian] block_after [worker] observe_calls time_breakdown""",
     ),
     _Purpose(
         "Remote control",
         described="[cluster] control revoke_expires",
-        rare="[cluster] heartbeat_interval gossip [worker] statedb",
+        rare="[cluster] control_exchange heartbeat_interval gossip [worker] statedb",
     ),
 )
 

@@ -22,6 +22,7 @@ import pytest
 from greenworker.app.remote.broadcast import Broadcast, asking
 from greenworker.app.services import connect
 from greenworker.control.mailbox import MAX_COMMANDS
+from greenworker.settings import Settings
 from tests.support.broker.leftovers import leftovers
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene
@@ -134,7 +135,7 @@ def test_a_reply_whose_sender_has_left_is_no_cause_for_a_warning(node: Node) -> 
     """As a starting worker does when it has enough replies. RabbitMQ 4 refuses the others, and 3 drops them."""
     with closing(connect(node.scene.client.settings)) as connection:
         for number in range(150):
-            with asking(connection, Broadcast("ping", {}), LONG):
+            with asking(connection, Broadcast("ping", {}), Settings(), LONG):
                 time.sleep(number % 10 / 5_000)  # so that some replies meet their queue while it is deleted
     assert node.ours("ping") == {"ok": "pong"}
     assert "cannot send the reply" not in node.scene.workers[0].output

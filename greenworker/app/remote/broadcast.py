@@ -22,7 +22,7 @@ from kombu.pidbox import Mailbox
 from greenworker.base.records import record
 from greenworker.broker.listener import NoBroadcastsError, can_broadcast
 from greenworker.errors import BrokerError
-from greenworker.protocol.pidbox import NAMESPACE
+from greenworker.settings.model import Settings
 
 logger = logging.getLogger(__name__)
 
@@ -63,13 +63,14 @@ class Broadcast:
     matcher: str | None = None
 
 
-def make_mailbox(accept: Sequence[str] = (SERIALIZER,)) -> Any:
+def make_mailbox(settings: Settings) -> Any:
     """Return a kombu mailbox with Celery's settings. RabbitMQ refuses to redeclare it with different ones.
 
-    ``accept`` lists the serializers that the nodes accept. Commands are sent as JSON if that is one of them.
+    Commands are sent as JSON if ``[broker] accept`` lists it.
     """
+    accept = settings.broker.accept
     return Mailbox(  # type: ignore[no-untyped-call]
-        NAMESPACE,
+        settings.cluster.control_exchange,
         type="fanout",
         accept=list(accept),
         serializer=SERIALIZER if SERIALIZER in accept else next(iter(accept), SERIALIZER),
@@ -80,30 +81,30 @@ def make_mailbox(accept: Sequence[str] = (SERIALIZER,)) -> Any:
     )
 
 
-def node_queue(hostname: str) -> Any:
+def node_queue(hostname: str, settings: Settings) -> Any:
     """Return the command queue of the node ``hostname``, declared as Celery's workers do with kombu 5.7.
 
     Earlier kombu versions did not make it exclusive. RabbitMQ 4.3 refuses queues that are neither exclusive nor
     durable.
     """
-    queue = make_mailbox().get_queue(hostname)
+    queue = make_mailbox(settings).get_queue(hostname)
     queue.exclusive = True
     return queue
 
 
-def send_command(connection: Any, broadcast: Broadcast, accept: Sequence[str] = (SERIALIZER,)) -> None:
+def send_command(connection: Any, broadcast: Broadcast, settings: Settings) -> None:
     """Send ``broadcast`` without waiting for replies. Raise BrokerError if the kombu connection is lost."""
     with channel_of(connection) as channel:
-        _publish(channel, make_mailbox(accept), broadcast, {}, 0.0)
+        _publish(channel, make_mailbox(settings), broadcast, {}, 0.0)
 
 
 def ask(
     connection: Any,
     broadcast: Broadcast,
+    settings: Settings,
     *,
     timeout: float,
     limit: int | None = None,
-    accept: Sequence[str] = (SERIALIZER,),
 ) -> Iterator[Reply]:
     """Send ``broadcast`` and yield the replies that arrive within ``timeout`` seconds, each as ``{node: reply}``.
 
@@ -112,7 +113,7 @@ def ask(
     """
     missing = set(broadcast.destination or ())
     count = 0
-    with asking(connection, broadcast, timeout, accept) as receive:
+    with asking(connection, broadcast, settings, timeout) as receive:
         deadline = time.monotonic() + timeout
         while (missing or not broadcast.destination) and (limit is None or count < limit):
             remaining = deadline - time.monotonic()
@@ -126,14 +127,14 @@ def ask(
 
 @contextlib.contextmanager
 def asking(
-    connection: Any, broadcast: Broadcast, timeout: float, accept: Sequence[str] = (SERIALIZER,)
+    connection: Any, broadcast: Broadcast, settings: Settings, timeout: float
 ) -> Iterator[Callable[[float], Iterator[Reply]]]:
     """Like ``ask``, for callers that decide from the replies how much longer to wait.
 
     Yields a function that waits up to the given seconds for a message and yields the replies received. ``timeout`` is
     how long the nodes have to reply. Raises the same errors as ``ask``.
     """
-    mailbox = make_mailbox(accept)
+    mailbox = make_mailbox(settings)
     queue = _reply_queue(mailbox)
     received: deque[Any] = deque()
 

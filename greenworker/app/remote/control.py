@@ -111,7 +111,7 @@ class Control(ControlMethods):
         """
         nodes = [destination] if isinstance(destination, str) else destination
         message = Broadcast(command, arguments or {}, nodes or None, pattern, matcher)
-        accept = self.app.settings.broker.accept
+        settings = self.app.settings
         if (nodes or pattern) and (change := to_persisted(command, arguments or {})) and change.is_task_control:
             raise UsageError(f"{command} applies to all nodes, which share the waiting messages: omit the destination")
         name = message.arguments.get("task_pattern") if command == "resume_task" else None
@@ -123,17 +123,17 @@ class Control(ControlMethods):
                 self._store(command, arguments or {})
         except BrokerError as exc:  # in a RabbitMQ cluster, the store's node may be the only one that is down
             with self._connected() as connection:
-                send_command(connection, message, accept)
+                send_command(connection, message, settings)
             raise BrokerError(
                 f"{command} was sent to the running workers, but could not be stored for those that start later; "
                 f"repeat it when the broker has recovered: {exc}"
             ) from exc
         with self._connected() as connection:
             if not reply:
-                send_command(connection, message, accept)
+                send_command(connection, message, settings)
                 return None
             replies: list[Reply] = []
-            for answer in ask(connection, message, timeout=timeout, limit=limit, accept=accept):
+            for answer in ask(connection, message, settings, timeout=timeout, limit=limit):
                 replies.append(answer)
                 if callback is not None:
                     callback(answer)
@@ -143,7 +143,7 @@ class Control(ControlMethods):
         with contextlib.suppress(BrokerError):  # the caller's own command, which is stored next, reports that
             self._store(message.command, message.arguments)
         with self._connected() as connection:
-            send_command(connection, message, self.app.settings.broker.accept)
+            send_command(connection, message, self.app.settings)
 
     def _store(self, command: str, arguments: Mapping[str, Any]) -> None:
         """Store a revoke, pause or limit on the broker, for nodes that start later."""

@@ -24,7 +24,8 @@ from greenworker.broker.connection import LoginRefusedError
 from greenworker.broker.drivers import connection_driver_class
 from greenworker.broker.schema_changes import NoSchemaError
 from greenworker.errors import BrokerError
-from greenworker.protocol.events import EXCHANGE, Event
+from greenworker.protocol.events import Event
+from greenworker.settings.model import Settings
 
 logger = logging.getLogger(__name__)
 
@@ -35,15 +36,15 @@ SUBSCRIBE_WAIT = 0.01  # seconds for the first read, during which kombu subscrib
 MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY = 0.2, 5.0  # seconds between reconnect attempts
 
 
-def event_queue(connection: Any, routing_key: str, **bounds: float) -> Any:
+def event_queue(connection: Any, settings: Settings, routing_key: str, **bounds: float) -> Any:
     """Return a private queue for the events with ``routing_key``, on a kombu connection.
 
     ``bounds`` are kombu Queue limits, such as ``max_length``. As in Celery, the exchange is a fanout on Redis.
     """
     kind = connection_driver_class(connection).events_exchange
     return Queue(  # type: ignore[no-untyped-call]
-        f"{EXCHANGE}.{uuid.uuid4()}",
-        exchange=Exchange(EXCHANGE, type=kind),  # type: ignore[no-untyped-call]
+        f"{settings.event_queue_prefix}.{uuid.uuid4()}",
+        exchange=Exchange(settings.events.exchange, type=kind),  # type: ignore[no-untyped-call]
         routing_key=routing_key,
         durable=False,
         exclusive=True,
@@ -111,12 +112,13 @@ class Events:
     def _receive(self, connection: Any) -> Iterator[Event]:
         """Yield events from ``connection`` until the timeout expires. Raise BrokerError if the connection is lost."""
         received: deque[Event] = deque()  # one message's events; the next is read once they are consumed
-        queue = event_queue(connection, "#", message_ttl=EVENT_TTL)
-        accept = self._app.settings.broker.accept
+        settings = self._app.settings
+        queue = event_queue(connection, settings, "#", message_ttl=EVENT_TTL)
+        accept = (*settings.broker.accept, settings.event_content_type)
         with listening(connection, queue, lambda body: received.extend(_events_in(body)), accept, _drop):
             self._has_connected = True
             drain(connection, SUBSCRIBE_WAIT)
-            send_command(connection, Broadcast("heartbeat"), accept)
+            send_command(connection, Broadcast("heartbeat"), settings)
             while (remaining := self._deadline - time.monotonic()) > 0:
                 drain(connection, min(remaining, READ_TIMEOUT))
                 connection.heartbeat_check()

@@ -130,7 +130,7 @@ class Purge:
         while time.monotonic() < deadline:
             try:
                 if MEMORY not in (driver_for(self._settings).health().alarms or ()):
-                    return _Nodes(connection, {"queues": self._queues, **only}, self._settings.broker.accept)
+                    return _Nodes(connection, {"queues": self._queues, **only}, self._settings)
             except BrokerError as exc:
                 if "maxmemory" not in str(exc):  # with an eviction policy, Redis can be full without an alarm
                     raise
@@ -210,16 +210,16 @@ class Purge:
 class _Nodes:
     """The workers that listen to remote control. ``names`` lists those that may still hold messages."""
 
-    def __init__(self, connection: Any, arguments: Mapping[str, Any], accept: Sequence[str]) -> None:
+    def __init__(self, connection: Any, arguments: Mapping[str, Any], settings: Settings) -> None:
         """Ping the workers. ``arguments`` are those of the command DROP."""
         self.names: list[str] = []
         self.notes: list[str] = []
         self._connection = connection
         self._arguments = arguments
-        self._accept = accept
+        self._settings = settings
         count = self._count()
         if count != 0:
-            pongs = list(ask(connection, Broadcast("ping"), timeout=DEFAULT_TIMEOUT, limit=count, accept=accept))
+            pongs = list(ask(connection, Broadcast("ping"), settings, timeout=DEFAULT_TIMEOUT, limit=count))
             self.names = list(by_node(pongs))
             if count is not None and len(pongs) < count:
                 self.notes.append(
@@ -233,7 +233,7 @@ class _Nodes:
         if not self.names:
             return Counter()
         broadcast = Broadcast(DROP, self._arguments, self.names)
-        replies = by_node(list(ask(self._connection, broadcast, timeout=DROP_TIMEOUT, accept=self._accept)))
+        replies = by_node(list(ask(self._connection, broadcast, self._settings, timeout=DROP_TIMEOUT)))
         deleted: Counter[PurgeLocation] = Counter()
         for name in self.names:
             reply = replies.get(name, {"error": f"no answer within {DROP_TIMEOUT:g} s"})
@@ -256,6 +256,6 @@ class _Nodes:
             return 0
         listening = connection_driver_class(self._connection).listening(self._connection)
         try:
-            return listening.count_others(node_queue("nobody"))
+            return listening.count_others(node_queue("nobody", self._settings))
         except listening.errors as exc:
             raise BrokerError(f"cannot determine whether any workers are listening: {exc}") from exc

@@ -170,8 +170,9 @@ class SentEventPublisher(PublisherWrapper):
     The events are published together with the tasks, so they cost no extra round trip.
     """
 
-    def __init__(self, publisher: Publisher, broker_url: str) -> None:
+    def __init__(self, publisher: Publisher, broker_url: str, exchange: str) -> None:
         super().__init__(publisher)
+        self._exchange = exchange
         self._exchange_type = native_driver_class(broker_url).events_exchange
         self._clock = LamportClock()
 
@@ -201,7 +202,9 @@ class SentEventPublisher(PublisherWrapper):
         """Return one message with the events for the tasks in ``messages``, or none if there are no tasks."""
         tasks = [message for message in messages if message.needs_sent_event and is_task_call(message.envelope.headers)]
         events = [encode_event("task-sent", _event_fields(task)) for task in tasks]
-        return [event_message(events, sender_name(), self._clock, self._exchange_type)] if events else []
+        return (
+            [event_message(events, sender_name(), self._clock, self._exchange, self._exchange_type)] if events else []
+        )
 
 
 def _event_fields(task: Outgoing) -> Mapping[str, Any]:

@@ -185,14 +185,12 @@ class StaleLocks:
         connection = connect(self._app.settings, heartbeat=0.0)
         listening = connection_driver_class(connection).listening(connection)
         try:
-            listeners = listening.count_others(node_queue(""))
+            listeners = listening.count_others(node_queue("", self._app.settings))
             limit = limit if listeners is None else listeners
             if limit == 0 or not can_broadcast(connection.default_channel):
                 return
             query = Broadcast("query_task", {"ids": sorted(ids)})
-            for reply in ask(
-                connection, query, timeout=QUERY_TIMEOUT, limit=limit, accept=self._app.settings.broker.accept
-            ):
+            for reply in ask(connection, query, self._app.settings, timeout=QUERY_TIMEOUT, limit=limit):
                 yield from (tasks for tasks in reply.values() if isinstance(tasks, Mapping))
         except listening.errors as exc:
             raise BrokerError(f"cannot query the nodes: {exc}") from exc

@@ -78,15 +78,14 @@ class AmqpDriver(Driver):
 
         return AmqpPurger(self.urls, self.connecting, options)
 
-    def keep_paused(self, queues: Sequence[QueueSpec], options: PublisherOptions) -> None:
+    def keep_paused(self, queues: Sequence[QueueSpec], topic: str, options: PublisherOptions) -> None:
         from greenworker.broker.amqp.admin import AmqpPurger
         from greenworker.broker.amqp.task_stores import topic_queue
-        from greenworker.broker.task_stores import CONTROL_STATE
 
         if any(queue.type == "quorum" for queue in queues) and self.health().blocked:
             queues = [queue for queue in queues if queue.type != "quorum"]  # each attempt to publish would leave a copy
         with closing(AmqpPurger(self.urls, self.connecting, options)) as purger:
-            for queue in (*queues, topic_queue(CONTROL_STATE)):
+            for queue in (*queues, topic_queue(topic)):
                 purger.keep(queue)
 
     def list_as_parked(self, parked: Sequence[Outgoing], timeout: float) -> None:

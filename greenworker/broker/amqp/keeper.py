@@ -29,7 +29,6 @@ from greenworker.broker.amqp.health import connected
 from greenworker.broker.amqp.task_stores import topic_queue
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.delivery import QueueSpec
-from greenworker.broker.task_stores import CONTROL_STATE, REVOKED
 from greenworker.errors import BrokerError
 
 logger = logging.getLogger(__name__)
@@ -54,12 +53,17 @@ class QueueKeeper:
     """Works in a thread, on a brief connection of its own: a quorum queue without a leader can close that."""
 
     def __init__(
-        self, urls: Sequence[str], connecting: ConnectionOptions, queues: Callable[[], Sequence[QueueSpec]]
+        self,
+        urls: Sequence[str],
+        connecting: ConnectionOptions,
+        queues: Callable[[], Sequence[QueueSpec]],
+        topics: Sequence[str],
     ) -> None:
-        """``queues`` returns the worker's queues, including the paused ones."""
+        """``queues`` returns the worker's queues, including the paused ones. ``topics`` are its RevokeStores'."""
         self._urls = urls
         self._connecting = connecting
         self._queues = queues
+        self._topics = topics
         self._thread = LoopThread("queue keeper", self._run)
         self._missing: dict[str, tuple[float, Iterator[float]]] = {}  # when to ask again (monotonic), and the backoff
 
@@ -111,7 +115,7 @@ class QueueKeeper:
             self._use(connection, queue.name, MISSING_QUEUE_INTERVAL)
             self._use(connection, queue.name + FAILED_SUFFIX, MISSING_QUEUE_INTERVAL)
             self._use(connection, queue.dead_letter_queue, MISSING_QUEUE_INTERVAL, may_be_quorum=queue.type == "quorum")
-        for topic in REVOKED, CONTROL_STATE:
+        for topic in self._topics:
             self._use(connection, topic_queue(topic).name, MISSING_QUEUE_INTERVAL)
 
     def _use_levels(self, connection: Any) -> bool:

@@ -35,7 +35,6 @@ from greenworker.broker.connection_pool import BlockedState, ConnectionPool, not
 from greenworker.broker.publisher import Outgoing, PublisherOptions, Replacement, publish_then_ack
 from greenworker.errors import BrokerError, EncodeError, PublishError, RefusedError
 from greenworker.protocol.display import preview
-from greenworker.protocol.events import EXCHANGE as EVENTS_EXCHANGE
 
 logger = logging.getLogger(__name__)
 
@@ -496,7 +495,7 @@ def _is_broadcast(message: Outgoing) -> bool:
     """
     if message.exchange_type == "fanout" and message.queue is not None:
         return message.queue.private
-    return message.exchange == EVENTS_EXCHANGE
+    return message.is_event
 
 
 def _refusal(reason: str, refused: Sequence[Outgoing]) -> RefusedError:

@@ -10,7 +10,7 @@ from amqp.spec import Basic, Channel, Connection, Queue
 from greenworker.broker.amqp.codec import FrameEncoder, PropertyDecoder
 from greenworker.broker.native.peer import TIMEOUT, Peer
 from greenworker.protocol.message import Envelope
-from greenworker.protocol.pidbox import EXCHANGE
+from greenworker.protocol.pidbox import command_exchange
 
 FRAME = struct.Struct(">BHI")  # type, channel, and size of the payload
 METHOD, CHANNEL = 1, 1  # the type of a method's frame, and our only channel
@@ -23,8 +23,9 @@ class NativeAmqpClient:
         login = next(each for each in connection.authentication if each.mechanism in connection.mechanisms)
         self._login = login.mechanism, login.start(connection)
 
-    def open(self, stack: ExitStack, unique_name: str) -> None:
-        queue = f"{unique_name}.{EXCHANGE}"
+    def open(self, stack: ExitStack, unique_name: str, namespace: str) -> None:
+        exchange = command_exchange(namespace)
+        queue = f"{unique_name}.{exchange}"
         self._socket = stack.enter_context(self._peer.connect())
         self._socket.sendall(b"AMQP\0\0\x09\x01")
         self._read_frame()
@@ -38,7 +39,7 @@ class NativeAmqpClient:
         self._send(CHANNEL, Channel.Open, "s", "")
         self._read_frame()
         self._send(CHANNEL, Queue.Declare, "BsbbbbbF", 0, queue, False, False, True, True, True, {})  # exclusive
-        self._send(CHANNEL, Queue.Bind, "BsssbF", 0, queue, EXCHANGE, "", True, {})
+        self._send(CHANNEL, Queue.Bind, "BsssbF", 0, queue, exchange, "", True, {})
         self._send(CHANNEL, Basic.Consume, "BssbbbbF", 0, queue, "", False, True, False, False, {})  # without acks
         self._read_frame()  # only the last of the three asks for a reply
 

@@ -9,7 +9,7 @@ from greenworker.broker.redis.keys import fanout_channel
 from greenworker.broker.redis.message import body_of, pack
 from greenworker.broker.virtual import decode_message, envelope_of
 from greenworker.protocol.message import Envelope
-from greenworker.protocol.pidbox import EXCHANGE, REPLY_EXCHANGE, REPLY_EXPIRES
+from greenworker.protocol.pidbox import REPLY_EXPIRES, command_exchange, reply_exchange
 
 
 class NativeRedisClient:
@@ -24,8 +24,9 @@ class NativeRedisClient:
         elif connection.password:
             self._login = [("AUTH", connection.password)]
 
-    def open(self, stack: ExitStack, unique_name: str) -> None:
-        channel = self._prefix + fanout_channel(self._database, EXCHANGE, "")
+    def open(self, stack: ExitStack, unique_name: str, namespace: str) -> None:
+        self._reply_exchange = reply_exchange(namespace)
+        channel = self._prefix + fanout_channel(self._database, command_exchange(namespace), "")
         self._commands = _call(stack.enter_context(self._peer.connect()), *self._login, ("PSUBSCRIBE", channel))
         self._socket = stack.enter_context(self._peer.connect())
         _call(self._socket, *self._login, ("SELECT", self._database) if self._database else ("PING",))
@@ -41,8 +42,8 @@ class NativeRedisClient:
 
     def publish(self, envelope: Envelope, exchange: str, routing_key: str) -> None:
         text = pack(envelope, exchange, routing_key)
-        if exchange == REPLY_EXCHANGE:
-            key = f"{self._prefix}{routing_key}.{REPLY_EXCHANGE}"
+        if exchange == self._reply_exchange:
+            key = f"{self._prefix}{routing_key}.{exchange}"
             _call(self._socket, ("LPUSH", key, text), ("EXPIRE", key, REPLY_EXPIRES))
         else:
             _call(self._socket, ("PUBLISH", self._prefix + fanout_channel(self._database, exchange, routing_key), text))

@@ -15,6 +15,7 @@ from typing import Any
 
 from celery.app.defaults import DEFAULTS
 from celery.concurrency import ALIASES
+from kombu.serialization import registry
 
 from greenworker.base.records import record
 from greenworker.base.resources import cpu_count
@@ -54,6 +55,8 @@ MAPPED = (
     SettingMapping("accept_content", "broker", "accept", conf.serializers, list),
     SettingMapping("broker_connection_timeout", "broker", "connect_timeout"),
     SettingMapping("broker_heartbeat", "broker", "heartbeat", conf.or_zero),
+    SettingMapping("control_exchange", "cluster", "control_exchange"),
+    SettingMapping("event_exchange", "events", "exchange"),
     SettingMapping("result_expires", "results", "expires", conf.or_none),
     SettingMapping("result_persistent", "results", "persistent"),
     SettingMapping("result_serializer", "results", "serializer", conf.serializer),
@@ -104,7 +107,7 @@ _DIED = "with [task] acks_late, the messages of a crashed process are redelivere
 _LOG = "[log] format is text or json"
 
 # Settings that Celery's own code still reads: its client (which tasks send with), its tracer and its result backends.
-# Each maps to its equivalent in a native App.
+# Each maps to its equivalent in a native App. The worker also follows the two for events when it receives some.
 READ_BY_CELERY = {
     **dict.fromkeys(("arangodb_*", "azureblockblob_*", "cache_*", "cassandra_*", "cosmosdbsql_*"), _BACKEND),
     **dict.fromkeys(("couchbase_*", "database_*", "elasticsearch_*", "gcs_*", "mongodb_*", "s3_*"), _BACKEND),
@@ -115,6 +118,8 @@ READ_BY_CELERY = {
     "broker_pool_acquire_timeout": "[broker] publish_timeout",
     "broker_write_url": "there is one broker for reading and writing",
     "enable_utc": "times in messages are always UTC",
+    "event_queue_prefix": "the queues for events are named celeryev.*",
+    "event_serializer": "events are sent as JSON",
     "imports": "App(include=[...])",
     "include": "App(include=[...])",
     "redis_backend_use_ssl": "rediss:// in [results] url, with the certificates of [broker]",
@@ -157,8 +162,8 @@ READ_BY_CELERY = {
 }
 
 _CONNECTING = "the worker retries until it is connected"
-_CONTROL = "remote control uses Celery's default names, so that all nodes find each other"
-_EVENTS = "events are published as JSON to the celeryev exchange, where monitors expect them by default"
+_CONTROL = "a worker's queue for commands ends with its connection; it then asks other workers for missed revokes"
+_EVENTS = "a worker's queue for events ends with its connection; the queues of Celery's monitors follow this setting"
 
 # Settings that have no effect, each with the reason.
 WITHOUT_EFFECT = {
@@ -171,8 +176,10 @@ WITHOUT_EFFECT = {
     "broker_failover_strategy": "brokers are tried in the order given",
     "broker_heartbeat_checkrate": "it is derived from the heartbeat interval",
     "broker_native_delayed_delivery_queue_type": "existing queues keep their type, and new ones are quorum queues",
-    "control_*": _CONTROL,
-    "event_*": _EVENTS,
+    "control_queue_*": _CONTROL,
+    **dict.fromkeys(
+        ("event_queue_durable", "event_queue_exclusive", "event_queue_expires", "event_queue_ttl"), _EVENTS
+    ),
     "worker_autoscaler": "[worker] autoscale (--autoscale) enables greenworker's own autoscaler",
     "worker_cancel_long_running_tasks_on_connection_loss": "tasks keep running, and their redeliveries are detected",
     "worker_deduplicate_successful_tasks": "redeliveries of tasks that this worker has finished are always detected",
@@ -264,6 +271,7 @@ def with_project(settings: Settings, celery: Any) -> Settings:
     merged.put_default("worker", "max_depth")
     _add_pool_and_mapped(merged, project)
     _add_isolation(merged)
+    _add_event_options(merged, celery)
     if merged.settings.celery_pool not in PATCHED_POOLS:
         merged.put_default("worker", "keep_context")
     if ("worker", "concurrency") not in merged.origins:
@@ -341,6 +349,14 @@ def _add_isolation(merged: _Merged) -> None:
     needs_consent = settings.celery_pool == PREFORK and not settings.task.thread_safe
     if needs_consent or asks_for_process(settings):
         merged.put_default("task", "isolation")
+
+
+def _add_event_options(merged: _Merged, celery: Any) -> None:
+    """Take what a receiver of events needs, besides their exchange."""
+    settings = merged.settings
+    prefix = celery.conf.event_queue_prefix or settings.event_queue_prefix
+    content_type = registry.name_to_type.get(celery.conf.event_serializer, settings.event_content_type)
+    merged.settings = replace(settings, event_queue_prefix=prefix, event_content_type=content_type)
 
 
 def _add_servers(merged: _Merged, project: Any, celery: Any) -> None:

@@ -17,6 +17,7 @@ from greenworker.app.remote.broadcast import Broadcast, make_mailbox, send_comma
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import open_any
 from greenworker.broker.listener import Listener, Subscription
+from greenworker.settings import Settings
 from tests.support.polling import wait_until
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.rabbitmq import RabbitMQ
@@ -38,7 +39,7 @@ def listener(url: str, on_back: Callable[[], None] = lambda: None) -> Iterator[t
         return found
 
     ears = Listener(lambda: open_any([url], ConnectionOptions(connect_timeout=1.0, heartbeat=HEARTBEAT)), on_back)
-    ears.subscribe(Subscription(lambda connection: make_mailbox().get_queue(NODE), heard.put))
+    ears.subscribe(Subscription(lambda connection: make_mailbox(Settings()).get_queue(NODE), heard.put))
     ears.start()
     try:
         yield ears, hears
@@ -50,7 +51,7 @@ def listener(url: str, on_back: Callable[[], None] = lambda: None) -> Iterator[t
 def speaker(url: str) -> Iterator[Callable[[], None]]:
     connection = open_any([url], ConnectionOptions(heartbeat=0.0))
     try:
-        yield lambda: send_command(connection, Broadcast("ping"))
+        yield lambda: send_command(connection, Broadcast("ping"), Settings())
     finally:
         connection.release()
 
@@ -104,7 +105,7 @@ def test_polling_transport_does_not_delay_stop(
     monkeypatch.setattr("greenworker.broker.listener.POLL_TIMEOUT", 60.0)
     options = {"polling_interval": 60.0}
     ears = Listener(lambda: kombu.Connection("memory://", transport_options=options).ensure_connection())
-    ears.subscribe(Subscription(lambda connection: make_mailbox().get_queue(NODE), lambda message: None))
+    ears.subscribe(Subscription(lambda connection: make_mailbox(Settings()).get_queue(NODE), lambda message: None))
     ears.start()
     wait_until(lambda: ears.listening)
     ears.stop()
@@ -131,7 +132,7 @@ def test_lasting_unexpected_error_is_reported_as_an_outage(redis_url: str, caplo
     def queue_of(connection: Any) -> Any:
         if has_started.is_set():
             raise ValueError("not the broker's fault")
-        return make_mailbox().get_queue(NODE)
+        return make_mailbox(Settings()).get_queue(NODE)
 
     has_started = threading.Event()
     ears = Listener(lambda: open_any([redis_url], ConnectionOptions()))
@@ -188,7 +189,7 @@ def test_missing_permissions_are_logged_once(
 def test_broadcast_before_first_wait_is_not_lost(redis_url: str) -> None:
     heard: queue.SimpleQueue[Any] = queue.SimpleQueue()
     ears = Listener(lambda: open_any([redis_url], ConnectionOptions()))
-    ears.subscribe(Subscription(lambda connection: make_mailbox().get_queue(NODE), heard.put))
+    ears.subscribe(Subscription(lambda connection: make_mailbox(Settings()).get_queue(NODE), heard.put))
     with speaker(redis_url) as speak:
         ears._open()
         speak()

@@ -11,6 +11,7 @@ import pytest
 from greenworker.app.remote.broadcast import Broadcast, send_command
 from greenworker.broker.connection import ConnectionOptions
 from greenworker.broker.drivers import open_any
+from greenworker.settings import Settings
 from greenworker.settings.urls import database_path
 from tests.support.polling import wait_until
 from tests.support.scene import OpenScene, Scene, node
@@ -70,7 +71,7 @@ def test_revokes_are_synced_between_nodes_on_embedded_broker(open_scene: OpenSce
     (neighbour,) = scene.start("neighbour", worker={"queues": "other"})
     assert ASKS not in neighbour.output, "it was alone"
     connection = open_any([scene.url], ConnectionOptions())
-    send_command(connection, Broadcast("revoke", {"task_id": UNWANTED}))
+    send_command(connection, Broadcast("revoke", {"task_id": UNWANTED}), Settings())
     connection.release()
     wait_until(lambda: _forget(scene) == len(UNWANTED) + 1, what="the neighbour to store the revokes and their time")
     newcomer = _start_among_revoked_tasks(scene)

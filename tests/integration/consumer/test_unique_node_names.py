@@ -16,7 +16,7 @@ from greenworker.app.services import connection_options
 from greenworker.broker.drivers import connection_driver_class, open_any
 from greenworker.consumer.consumer import Consumer
 from greenworker.consumer.control import NameTakenError
-from greenworker.settings import load_settings
+from greenworker.settings import Settings, load_settings
 from greenworker.worker.controller import WorkController
 from greenworker.worker.steps import STEPS
 from tests.support.polling import wait_until
@@ -119,7 +119,7 @@ def test_orphaned_mailbox_delays_startup_only_briefly(make: Start, url: str) -> 
     consumer = make()
     connection = open_any([url], connection_options(consumer.parts.settings))
     channel = connection.channel()
-    queue = make_mailbox().get_queue("a@host")
+    queue = make_mailbox(Settings()).get_queue("a@host")
     assert connection_driver_class(connection).listening(connection).claim(channel, queue)
     queue(channel).declare()
     assert begin(consumer) < LEFTOVER_LIMIT

@@ -25,6 +25,7 @@ from greenworker.broker.limits.store import LimitStoreOptions, SideQueue
 from greenworker.broker.publisher import Outgoing, PublisherOptions
 from greenworker.cli.main import run
 from greenworker.protocol.message import TaskMessage, encode_task
+from greenworker.settings import Settings
 from tests.conftest import new_broker_url
 from tests.support.polling import wait_until
 from tests.support.scheduling.limits import open_limit_scene
@@ -112,7 +113,7 @@ def test_a_silent_worker_is_reported_until_its_mailbox_expires(broker, age, tmp_
     url = new_broker_url(broker, tmp_path, request)
     config = write_ini(tmp_path / "shop.ini", {"broker": {"url": url}})
     with kombu.Connection(url, transport_options={"create": True}) as connection:
-        for queue in kombu.Queue("celery"), node_queue("busy@shop"):
+        for queue in kombu.Queue("celery"), node_queue("busy@shop", Settings()):
             queue(connection.default_channel).declare()
         backdate = f"UPDATE queues SET expires_at = expires_at - {age} RETURNING name"
         if broker == "postgresql":

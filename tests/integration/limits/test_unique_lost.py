@@ -18,6 +18,7 @@ from greenworker.broker.drivers import open_any
 from greenworker.broker.limits.store import TAKEN, LimitStore, PermitClaim, TaskLocation
 from greenworker.cli.main import run
 from greenworker.protocol.locks import LOCK_HEADER
+from greenworker.settings import Settings
 from tests.support.polling import wait_until
 from tests.support.scene import BROKERS, OpenScene, Scene, amqp_channel
 from tests.support.scheduling.limits import LimitScene, open_limit_scene
@@ -74,7 +75,7 @@ def test_stale_lock_location_is_confirmed_by_asking_worker(request: pytest.Fixtu
         waits = once.apply_async(("b",), queue="elsewhere")
         settings = scene.client.settings
         with open_any(settings.broker.url, connection_options(settings)) as connection:  # revoke as Celery's clients do
-            send_command(connection, Broadcast("revoke", {"task_id": waits.id}))
+            send_command(connection, Broadcast("revoke", {"task_id": waits.id}), Settings())
         wait_until(lambda: not once.apply_async(("b",), queue="elsewhere").duplicate, 10.0, "the worker has told it")
 
 

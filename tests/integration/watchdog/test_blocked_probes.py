@@ -105,6 +105,20 @@ def test_command_lines_and_monitors_see_a_live_node(broker: str, pool: str, open
 
 
 @full
+@each_broker
+def test_project_with_its_own_exchanges(broker: str, open_scene: OpenScene) -> None:
+    scene = open_scene(broker)
+    names: dict[str, Any] = {"control_exchange": "shop", "event_exchange": "shop.events"}
+    with (
+        blocked(scene.folder, scene.url, "--heartbeat-interval", "2", **names) as (_, client),
+        EventReceiver(scene.url, **names) as monitor,
+    ):
+        wait_for_pong(client)
+        monitor.wait_for("worker-heartbeat")
+        assert scene.celery.control.ping() == []
+
+
+@full
 @each_pool
 def test_redis_with_tls_password_prefix_and_pickle(pool: str, redis_url: str, tmp_path: Path) -> None:
     files = make_certificates(tmp_path / "tls")

@@ -18,6 +18,8 @@ _NUMBERS = {
     kinds.Size: "3MiB",
 }
 _TEXTS = {
+    "control_exchange": "shop",
+    "exchange": "shop.events",
     "disabled_integrations": "psycopg2, httpx",
     "global_keyprefix": "shop:",
     "sep": ":",

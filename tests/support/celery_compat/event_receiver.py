@@ -19,12 +19,14 @@ class EventReceiver:
     """A context manager that receives every event on the broker at ``url``.
 
     ``events`` are in order of arrival, and ``state`` is the cluster state that a monitor derives from them.
+    ``settings`` are Celery's.
     """
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, **settings: object) -> None:
         self.events: list[dict[str, Any]] = []
         self.state = State()
         self._app = celery.Celery("monitor", broker=url, set_as_current=False)
+        self._app.conf.update(settings)
         self._probed = threading.Event()
         self._stopping = False
         self._thread = threading.Thread(target=self._run, name="event receiver", daemon=True)

@@ -43,7 +43,7 @@ from greenworker.protocol.dead_letters import dead_letter, for_requeue, read_dea
 from greenworker.protocol.events import decode_node_event
 from greenworker.protocol.failed_tasks import FailureDetails, for_retry, pack_failure, unpack_failure
 from greenworker.protocol.message import Envelope, Limits, TaskMessage, decode_task, encode_task
-from greenworker.protocol.pidbox import REPLY_EXCHANGE, decode_command, encode_reply
+from greenworker.protocol.pidbox import decode_command, encode_reply
 from greenworker.protocol.results import ResultMeta, decode_meta, encode_meta
 from greenworker.protocol.serialization import decode, encode
 from greenworker.protocol.signing import check_signature, sign
@@ -213,7 +213,9 @@ def ini_file(data: bytes) -> None:
 def control_command(data: bytes) -> None:
     """Parse a remote-control message, check its destination and arguments, and encode a reply, without running it."""
     try:
-        command = decode_command(Envelope(data, "application/json", "utf-8", {"clock": 7, "expires": 0}, {}), ACCEPT)
+        command = decode_command(
+            Envelope(data, "application/json", "utf-8", {"clock": 7, "expires": 0}, {}), ACCEPT, "celery"
+        )
         is_for(NODE, command)
     except MalformedMessage as exc:
         assert exc.reason
@@ -267,7 +269,7 @@ def _envelopes() -> list[Envelope]:
 
 
 def _commands() -> list[bytes]:
-    reply_to = {"exchange": REPLY_EXCHANGE, "routing_key": "r"}
+    reply_to = {"exchange": "reply.celery.pidbox", "routing_key": "r"}
     told = {"destination": [NODE], "pattern": "w(a|b)*", "matcher": "pcre", "reply_to": reply_to, "ticket": "t"}
     arguments = {command.name: dict.fromkeys(command.arguments, "1") for command in CURRENT.values()}
     return [json.dumps({"method": name, "arguments": given, **told}).encode() for name, given in arguments.items()]

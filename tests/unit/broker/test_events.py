@@ -89,6 +89,7 @@ def dispatcher(broker: Broker) -> Iterator[EventDispatcher]:
         "amqp://",
         "node@host",
         LamportClock(),
+        exchange="celeryev",
         task_events=True,
         buffer=make_buffer(limit=5 * BATCH),
     )

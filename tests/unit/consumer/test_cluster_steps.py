@@ -20,7 +20,7 @@ from greenworker.consumer.control import ControlStep
 from greenworker.consumer.heart import Heart
 from greenworker.consumer.mingle import Mingle, _merge_reply
 from greenworker.consumer.steps import DelayedDelivery, EventsStep, Gossip
-from greenworker.settings import load_settings
+from greenworker.settings import Settings, load_settings
 from greenworker.worker.controller import WorkController
 from greenworker.worker.steps import STEPS
 from tests.support.bootsteps.stress import stress_step
@@ -87,7 +87,7 @@ def test_mingle_step_keeps_start_stop_contract(make_consumer: MakeConsumer, monk
     reconnect_now = Listener.reconnect_now  # that timeout is for the replies, and too short for connecting
     monkeypatch.setattr(Listener, "reconnect_now", lambda listener, timeout: reconnect_now(listener, 30))
     with closing(open_any(make_consumer().parts.settings.broker.url, ConnectionOptions())) as connection:
-        make_mailbox().get_queue("silent@lab")(connection.default_channel).declare()
+        make_mailbox(Settings()).get_queue("silent@lab")(connection.default_channel).declare()
 
         def asks(consumer: Consumer) -> bool:
             threads = {thread.name for thread in threading.enumerate()}
@@ -125,7 +125,7 @@ def test_mingle_waits_for_a_node_that_has_synced(counted: int | None, make_consu
     step = consumer.blueprint.step("mingle")
     requests: list[dict] = []
     with closing(open_any(consumer.parts.settings.broker.url, ConnectionOptions())) as connection:
-        mailbox = make_mailbox()(connection)
+        mailbox = make_mailbox(Settings())(connection)
 
         def reply(name: str, **answer: object) -> None:
             mailbox.Node(name).reply({name: answer}, ticket=requests[0]["ticket"], **requests[0]["reply_to"])

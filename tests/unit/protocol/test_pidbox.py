@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from greenworker.errors import MalformedMessage
 from greenworker.protocol.message import Envelope
-from greenworker.protocol.pidbox import MAX_BODY_BYTES, REPLY_EXCHANGE, decode_command, encode_reply
+from greenworker.protocol.pidbox import MAX_BODY_BYTES, decode_command, encode_reply
 
 MESSAGE: dict[str, Any] = {
     "method": "ping",
@@ -21,7 +21,7 @@ MESSAGE: dict[str, Any] = {
     "pattern": None,
     "matcher": None,
     "ticket": "t",
-    "reply_to": {"exchange": REPLY_EXCHANGE, "routing_key": "r"},
+    "reply_to": {"exchange": "reply.celery.pidbox", "routing_key": "r"},
 }
 VALUES = st.recursive(
     st.none() | st.booleans() | st.floats() | st.integers() | st.text(max_size=5),
@@ -35,7 +35,7 @@ def envelope(body: Any, **headers: Any) -> Envelope:
 
 
 def test_kombu_command_is_decoded_and_reply_encoded() -> None:
-    command = decode_command(envelope(MESSAGE, clock=7, expires=0), ["json"])
+    command = decode_command(envelope(MESSAGE, clock=7, expires=0), ["json"], "celery")
     assert (command.method, command.arguments, command.destination) == ("ping", {"a": 1}, None)
     assert (command.reply_to, command.ticket, command.clock, command.expires) == ("r", "t", 7, math.inf)
     assert str(command) == "ping(a=1)"
@@ -50,7 +50,7 @@ def test_kombu_command_is_decoded_and_reply_encoded() -> None:
 )
 def test_arbitrary_input_is_command_or_malformed_message(changed: dict[str, Any], headers: dict[str, Any]) -> None:
     try:
-        command = decode_command(envelope({**MESSAGE, **changed}, **headers), ["json"])
+        command = decode_command(envelope({**MESSAGE, **changed}, **headers), ["json"], "celery")
     except MalformedMessage as exc:
         assert exc.reason
     else:
@@ -60,4 +60,4 @@ def test_arbitrary_input_is_command_or_malformed_message(changed: dict[str, Any]
 
 def test_oversized_command_is_rejected_before_parsing() -> None:
     with pytest.raises(MalformedMessage, match="expected at most 4194304 bytes"):
-        decode_command(Envelope(b"[" * (MAX_BODY_BYTES + 1), "application/json", "utf-8", {}, {}), ["json"])
+        decode_command(Envelope(b"[" * (MAX_BODY_BYTES + 1), "application/json", "utf-8", {}, {}), ["json"], "celery")

@@ -18,13 +18,14 @@ from collections.abc import Callable
 from typing import Protocol
 
 from greenworker.app.app import App
-from greenworker.app.services import driver_for, publisher_options
+from greenworker.app.services import driver_for, publisher_options, stored_topic
 from greenworker.base.clock import backoff
 from greenworker.base.patterns import matches
 from greenworker.base.threads import LoopThread
 from greenworker.broker.delivery import Delivery
 from greenworker.broker.limits.keyed import KeyedLimit
 from greenworker.broker.limits.store import SideQueue, paused_queue
+from greenworker.broker.task_stores import CONTROL_STATE
 from greenworker.errors import GreenworkerError, UsageError
 from greenworker.execution.request import Request
 from greenworker.execution.scheduling.dispatch import Dispatcher
@@ -205,7 +206,7 @@ class TaskControls(Gate):
                 origins[name] = self._app.queue_spec(name)
             sides = [paused_queue(name, pattern) for name in origins for pattern in patterns]
             queues = [origins[side.origin].auxiliary_queue(side.name) for side in sides]
-            driver_for(settings).keep_paused(queues, publisher_options(settings))
+            driver_for(settings).keep_paused(queues, stored_topic(settings, CONTROL_STATE), publisher_options(settings))
         except GreenworkerError as exc:
             logger.warning("Cannot keep the queues of paused tasks in use; retrying: %s", exc)
 

@@ -118,7 +118,9 @@ def test_oversized_event_does_not_block_other_events(
     publisher: Publisher, rabbitmq_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     buffer = EventBuffer(100, 10 * LIMIT, threading.Lock)
-    events = EventDispatcher(publisher, rabbitmq_url, "node@host", LamportClock(), task_events=True, buffer=buffer)
+    events = EventDispatcher(
+        publisher, rabbitmq_url, "node@host", LamportClock(), exchange="celeryev", task_events=True, buffer=buffer
+    )
     with amqp_channel(rabbitmq_url) as channel:
         channel.exchange_declare("celeryev", "topic", durable=True, auto_delete=False)
         channel.queue_declare("seen", durable=True, auto_delete=False)

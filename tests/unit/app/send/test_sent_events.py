@@ -38,7 +38,7 @@ def broker() -> Losing:
 @pytest.fixture
 def app(broker: Losing) -> App:
     app = App("shop", settings=Settings())
-    app.use_publisher(SentEventPublisher(broker, "amqp://"))
+    app.use_publisher(SentEventPublisher(broker, "amqp://", "celeryev"))
     return app
 
 

@@ -21,6 +21,7 @@ from greenworker.broker.delivery import QueueSpec
 from greenworker.broker.drivers import open_any
 from greenworker.broker.sql.transport import SqlListening
 from greenworker.errors import StateFolderError
+from greenworker.settings import Settings
 from tests.support import speed
 from tests.support.broker.queue_file import Consumer, outgoing, publish
 from tests.support.polling import wait_until
@@ -46,10 +47,10 @@ def test_connection_info_logs_nothing(connection: kombu.Connection, caplog: pyte
 def test_count_others_excludes_dead_listeners(connection: kombu.Connection, path: Path) -> None:
     with closing(SqlListening(connection).kombu.channel()) as channel:
         for node in ("one@lab", "two@lab", "dead@lab"):
-            make_mailbox().get_queue(node)(channel).declare()
+            make_mailbox(Settings()).get_queue(node)(channel).declare()
         with closing(sqlite3.connect(path)) as file, file:
             file.execute("UPDATE queues SET expires_at = expires_at - 30 WHERE name LIKE 'dead@lab%'")
-        assert SqlListening(connection).count_others(make_mailbox().get_queue("one@lab")) == 1
+        assert SqlListening(connection).count_others(make_mailbox(Settings()).get_queue("one@lab")) == 1
 
 
 class Received:
