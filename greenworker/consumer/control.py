@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar
 
-from greenworker.app.remote.broadcast import Broadcast, ask, node_queue
+from greenworker.app.remote.broadcast import Broadcast, ask, node_queue, own_queue
 from greenworker.bootsteps import ConsumerStep
 from greenworker.broker.listener import Subscription
 from greenworker.consumer.consumer import Consumer
@@ -48,7 +48,10 @@ class ControlStep(ConsumerStep[Consumer]):
         handover, hostname = consumer.parts.handover, consumer.parts.hostname
 
         def queue(connection: Any) -> Any:
-            return node_queue(handover.mailbox_name(hostname), consumer.parts.settings)
+            name = handover.mailbox_name(hostname)
+            if name != hostname:  # no later process has this name, so nothing is kept for it
+                return node_queue(name, consumer.parts.settings)
+            return own_queue(name, consumer.parts.settings)
 
         def on_taken(connection: Any) -> None:
             if not handover.shares(hostname):

@@ -606,6 +606,8 @@ class Settings:
     celery_pool: str | None = field(default=None, repr=False, compare=False)
     # Not a setting: a Celery project's event_queue_prefix, on which its permissions in RabbitMQ may depend.
     event_queue_prefix: str = field(default="celeryev", repr=False, compare=False, kw_only=True)
+    # Not a setting: with its control_queue_durable, the options of kombu's Queue for a node's commands.
+    durable_mailbox: Mapping[str, Any] | None = field(default=None, repr=False, compare=False, kw_only=True)
     # Not a setting: the content type of that project's event_serializer, in which Celery's nodes send their events.
     event_content_type: str = field(default="application/json", repr=False, compare=False, kw_only=True)
 

@@ -92,6 +92,14 @@ def node_queue(hostname: str, settings: Settings) -> Any:
     return queue
 
 
+def own_queue(hostname: str, settings: Settings) -> Any:
+    """Like ``node_queue``, but with a project's ``control_queue_durable``, the queue outlasts its node."""
+    queue = node_queue(hostname, settings)
+    if settings.durable_mailbox is None:
+        return queue
+    return Queue(queue.name, queue.exchange, durable=True, **settings.durable_mailbox)  # type: ignore[no-untyped-call]
+
+
 def send_command(connection: Any, broadcast: Broadcast, settings: Settings) -> None:
     """Send ``broadcast`` without waiting for replies. Raise BrokerError if the kombu connection is lost."""
     with channel_of(connection) as channel:

@@ -32,17 +32,22 @@ class AmqpListening(ListeningConnection):
     _retry_at = 0.0  # monotonic
 
     def claim(self, channel: Any, queue: Any) -> bool:
-        return self._declare(lambda spare: queue(spare).queue_declare())
+        if not self._declare_queue(queue):
+            return False
+        # A durable queue has no lock. Its consumers show whether it is taken.
+        return bool(queue.exclusive or not queue(channel).queue_declare(passive=True).consumer_count)
 
     def take_over(self, channel: Any, queue: Any) -> Any:
         """Return a queue with another name and the same binding, if ``queue`` is still locked.
 
         RabbitMQ 4.2 keeps the exclusive queues of a dead cluster node until that node returns.
         """
-        if self.claim(channel, queue):
+        if self._declare_queue(queue):
             return queue
         self._locked, substitute = queue.name, copy.copy(queue)
         substitute.name = f"{uuid.uuid4().hex[:8]}.{queue.name}"
+        substitute.durable = False
+        substitute.exclusive = True
         return substitute
 
     def check_alive(self) -> float:
@@ -52,6 +57,9 @@ class AmqpListening(ListeningConnection):
             if self._declare(lambda spare: spare.queue_declare(self._locked, exclusive=True)):
                 self._locked = None
         return super().check_alive()
+
+    def _declare_queue(self, queue: Any) -> bool:
+        return self._declare(lambda spare: queue(spare).queue_declare())
 
     def _declare(self, declare: Callable[[Any], object]) -> bool:
         """Call ``declare`` with a spare channel, because a refusal closes it. Return False if the queue is locked."""

@@ -29,6 +29,7 @@ from greenworker.settings.model import Origin, Settings
 from greenworker.settings.named import LimitSettings
 from greenworker.settings.secrets import mask_url
 from greenworker.settings.table import ROW_BY_NAME
+from greenworker.settings.urls import broker_of
 from greenworker.settings.worker import POOLS, PROCESS_POOLS
 
 
@@ -107,7 +108,7 @@ _DIED = "with [task] acks_late, the messages of a crashed process are redelivere
 _LOG = "[log] format is text or json"
 
 # Settings that Celery's own code still reads: its client (which tasks send with), its tracer and its result backends.
-# Each maps to its equivalent in a native App. The worker also follows the two for events when it receives some.
+# Each maps to its equivalent in a native App. The worker also follows those for control and events.
 READ_BY_CELERY = {
     **dict.fromkeys(("arangodb_*", "azureblockblob_*", "cache_*", "cassandra_*", "cosmosdbsql_*"), _BACKEND),
     **dict.fromkeys(("couchbase_*", "database_*", "elasticsearch_*", "gcs_*", "mongodb_*", "s3_*"), _BACKEND),
@@ -117,6 +118,7 @@ READ_BY_CELERY = {
     "broker_login_method": "the user and password are part of the URL",
     "broker_pool_acquire_timeout": "[broker] publish_timeout",
     "broker_write_url": "there is one broker for reading and writing",
+    "control_queue_*": "revokes and pauses are stored on the broker, for workers that are down",
     "enable_utc": "times in messages are always UTC",
     "event_queue_prefix": "the queues for events are named celeryev.*",
     "event_serializer": "events are sent as JSON",
@@ -162,7 +164,6 @@ READ_BY_CELERY = {
 }
 
 _CONNECTING = "the worker retries until it is connected"
-_CONTROL = "a worker's queue for commands ends with its connection; it then asks other workers for missed revokes"
 _EVENTS = "a worker's queue for events ends with its connection; the queues of Celery's monitors follow this setting"
 
 # Settings that have no effect, each with the reason.
@@ -176,7 +177,6 @@ WITHOUT_EFFECT = {
     "broker_failover_strategy": "brokers are tried in the order given",
     "broker_heartbeat_checkrate": "it is derived from the heartbeat interval",
     "broker_native_delayed_delivery_queue_type": "existing queues keep their type, and new ones are quorum queues",
-    "control_queue_*": _CONTROL,
     **dict.fromkeys(
         ("event_queue_durable", "event_queue_exclusive", "event_queue_expires", "event_queue_ttl"), _EVENTS
     ),
@@ -291,6 +291,7 @@ def with_project(settings: Settings, celery: Any) -> Settings:
         )
     merged.result()  # raise the problems found so far, which are more informative than broker errors
     _add_servers(merged, project, celery)
+    _add_durable_mailbox(merged, celery)
     if celery.conf.worker_disable_rate_limits and merged.is_unset("limit *", "rate_limit"):
         for_all = settings.limits.get("*", LimitSettings())
         unlimited = {**settings.limits, "*": replace(for_all, rate_limit="0/s")}
@@ -357,6 +358,14 @@ def _add_event_options(merged: _Merged, celery: Any) -> None:
     prefix = celery.conf.event_queue_prefix or settings.event_queue_prefix
     content_type = registry.name_to_type.get(celery.conf.event_serializer, settings.event_content_type)
     merged.settings = replace(settings, event_queue_prefix=prefix, event_content_type=content_type)
+
+
+def _add_durable_mailbox(merged: _Merged, celery: Any) -> None:
+    """Have RabbitMQ keep the commands for a node that is down. Redis keeps none, whatever the project sets."""
+    is_rabbitmq = broker_of(merged.settings.broker.url[0]).driver == "amqp"
+    if is_rabbitmq and celery.conf.control_queue_durable:
+        options = {"expires": celery.conf.control_queue_expires, "message_ttl": celery.conf.control_queue_ttl}
+        merged.settings = replace(merged.settings, durable_mailbox=options)
 
 
 def _add_servers(merged: _Merged, project: Any, celery: Any) -> None:
