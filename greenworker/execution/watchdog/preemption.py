@@ -5,7 +5,8 @@ of the current greenlet. The handler therefore finds the blocking task on its ow
 reaches that task and no other. If it finds the loop or settlement code there, it does nothing.
 
 The task may be in code that holds a shared lock, such as a transaction or a log handler. That code must run to
-completion; a later signal may find the task outside it.
+completion; a later signal may find the task outside it. The same goes for the code that switches between greenlets and
+passes a coroutine's steps among them, where an exception would break the loop that all async tasks share.
 
 The handler never switches away from a task that may still succeed, because code written for green threads relies on not
 being preempted between waits. Only a task that has received StopTask, and whose outcome is therefore fixed, is made to
@@ -15,6 +16,7 @@ yield.
 from __future__ import annotations
 
 import contextlib
+import inspect
 import logging
 import signal
 import time
@@ -31,6 +33,7 @@ from greenworker.execution.executor import TaskExecutor
 from greenworker.execution.interruption import STUCK_INTERVAL
 from greenworker.execution.outcome import Requeued
 from greenworker.execution.request import Request, Stage
+from greenworker.green import switches
 from greenworker.green.stacks import get_local
 from greenworker.pool.base import Run
 
@@ -40,6 +43,7 @@ YIELD_TIME = 0.05  # seconds for which other greenlets may run
 # Named by strings because they import asyncio. tests/unit/execution/test_frame_names.py fails if they are renamed.
 LOOP_ISOLATION = "greenworker.green.aio.loops"
 ASYNC_TASKS = "greenworker.execution.asyncio_loop"
+STEP_RUNNERS = "greenworker.green.aio.runners"
 
 # Code that must not be interrupted: packages that hold shared locks, and the module that isolates asyncio loops.
 LOCKING = (*(f"{each.__name__}." for each in (broker, logging)), f"{LOOP_ISOLATION}.")
@@ -90,6 +94,8 @@ def preemption(ending: Callable[[], bool], blocker: Blocker | None = None) -> It
                 _interrupt_spawned(stack, blocker)
             return
         request, executor = found
+        if _is_switching(stack[:executor]):
+            return
         locking = any(map(_is_locking, stack[:executor]))
         if request.limits is not None and not _is_ending_query(request, stack[:executor]):
             request.limits.raise_due(locking=locking)
@@ -106,6 +112,19 @@ def preemption(ending: Callable[[], bool], blocker: Blocker | None = None) -> It
         yield
     finally:
         signal.signal(SIGNAL, previous)
+
+
+def _is_switching(stack: Sequence[FrameType]) -> bool:
+    """Return whether ``stack`` (innermost first) is in a greenlet switch, or between two steps of a coroutine.
+
+    Neither takes long, so unlike code that holds a lock, they are never interrupted.
+    """
+    for frame in stack:
+        if frame.f_code.co_flags & inspect.CO_COROUTINE:
+            return False
+        if frame.f_globals.get("__name__") in (switches.__name__, STEP_RUNNERS, ASYNC_TASKS):
+            return True
+    return False
 
 
 def _is_ending_query(request: Request, stack: Sequence[FrameType]) -> bool:
@@ -157,7 +176,8 @@ def is_interruptible(request: Request, frame: FrameType | None) -> bool:
     found = find_request(stack)
     if found is None or found[0] is not request or request.run is None:
         return False
-    return request.run.interruptible and not any(map(_is_locking, stack[: found[1]]))
+    in_body = stack[: found[1]]
+    return request.run.interruptible and not _is_switching(in_body) and not any(map(_is_locking, in_body))
 
 
 def _is_worker_code(frame: FrameType) -> bool:

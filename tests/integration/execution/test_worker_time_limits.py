@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import statistics
 import time
 from typing import Any
@@ -9,8 +10,9 @@ from typing import Any
 import pytest
 
 from greenworker.errors import SoftTimeLimitExceeded, TimeLimitExceeded
+from greenworker.execution.watchdog.preemption import SIGNAL
 from tests.support import speed
-from tests.support.scene import Scene
+from tests.support.scene import OpenScene, Scene
 from tests.support.task_modules.hard_tasks import WAITS
 
 pytestmark = pytest.mark.quick_cases("sqlite")
@@ -61,6 +63,22 @@ def test_hard_limit_stops_coroutine_on_time(cell: Scene) -> None:
             result.get(15)
         assert "asyncio.sleep(30)" in (result.traceback or ""), "where it was is told"
     speed.at_most(lateness(cell.wait_notes(ROUNDS, *results), 0.3, sent_at), PROMPT, "median seconds late")
+
+
+@pytest.mark.full
+def test_the_watchdogs_signal_never_breaks_the_loop_of_async_tasks(open_scene: OpenScene) -> None:
+    """An overloaded worker sends itself this signal while tasks pass their limits, so it can arrive at any line."""
+    with open_scene("redis", results=True, worker={"concurrency": 1_000}) as scene:
+        [worker] = scene.start("worker")
+        for _ in range(6):
+            results = [scene.call("async_wait", 0.9 + number / 1_500, time_limit=1) for number in range(300)]
+            deadline = time.monotonic() + 1.6
+            while time.monotonic() < deadline:
+                os.kill(worker.pid, SIGNAL)
+                time.sleep(0.0002)
+            assert {type(each.get(30, propagate=False)) for each in results} <= {str, TimeLimitExceeded}
+            assert scene.call("async_wait", 0.01).get(15) == "waited"
+        assert "Exception in callback" not in worker.output
 
 
 def test_hard_limit_fires_after_soft_limit_was_caught(cell: Scene) -> None:

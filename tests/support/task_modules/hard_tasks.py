@@ -87,6 +87,12 @@ async def async_hard() -> None:
         note(after=time.monotonic() - began)
 
 
+@app.task(name="tests.async_wait")
+async def async_wait(seconds: float) -> str:
+    await asyncio.sleep(seconds)
+    return "waited"
+
+
 @app.task(name="tests.blocked")
 def blocked(where: str) -> None:
     """Block indefinitely in one of the ``WAITS``."""

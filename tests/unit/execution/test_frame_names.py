@@ -38,6 +38,10 @@ def test_the_executor_and_the_shared_event_loop_are_never_suspended(defined: Any
     assert not preemption._is_locking(frame_in(defined)), "they are on the stack of every task"
 
 
+def test_the_modules_that_pass_on_the_steps_of_coroutines_are_known() -> None:
+    assert (EventLoop.__module__, StepRunner.__module__) == (preemption.ASYNC_TASKS, preemption.STEP_RUNNERS)
+
+
 def test_frame_filters_list_the_files_that_call_task_bodies() -> None:
     assert {inspect.getfile(TaskExecutor), inspect.getfile(make_interruptible)} == executor.BODY_CALLER_FILES
     assert {inspect.getfile(EventLoop), inspect.getfile(StepRunner)} == executor._AROUND_COROUTINES
