@@ -9,7 +9,8 @@ Rules:
 * In a child process they run in the main thread.
 * An exception raised in a greenlet while its coroutine awaits is forwarded to the coroutine. An Exception (the soft
   time limit) is raised at the ``await``, where it can be caught. Any other BaseException cancels the coroutine, which
-  may then clean up.
+  may then clean up. The same goes for one that has ended another of the task's coroutines, in a blocking
+  call.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ from typing import Any, NoReturn
 
 from greenworker.app.context import CURRENT
 from greenworker.base.clock import Ticker, Timer
+from greenworker.base.current import current_run
+from greenworker.errors import StopTask
 from greenworker.green.aio.loops import AsyncioState
 from greenworker.green.aio.runners import CoroutineWrapper, SharedLoop, StepRunner
 from greenworker.green.base import Backend
@@ -102,6 +105,16 @@ class CoroutineCall(CoroutineWrapper):
         self._pending = None  # asyncio may merge this cancellation with an interruption just before it
         if self.task is not None and not self._is_cleaning_up:
             self.task.cancel()
+
+    def pass_on(self, exc: BaseException) -> None:
+        """If the task's time limit or stop has hit one of its other coroutines, apply it to this one too."""
+        run = current_run()
+        if run is None or exc is not run.interrupted:
+            return
+        if isinstance(exc, Exception):
+            self.interrupt(exc)
+        elif isinstance(exc, StopTask):
+            self.cancel()
 
     def send(self, value: Any) -> Any:
         try:
@@ -218,6 +231,7 @@ def _run_in_greenlet(loop: Any, body: Coroutine[Any, Any, Any], around: Around |
         return _run_inside_step(loop, body, around)
     runner = StepRunner(loop)
     call = CoroutineCall(body, around, runner.stop)
+    runner.on_error = call.pass_on
     call.task = runner.start(call, call.context)
     interruption: BaseException | None = None
     try:

@@ -148,6 +148,8 @@ class BoundCoroutine(CoroutineWrapper):
         if self._raised is None:
             return self._yielded
         raised, self._raised = self._raised, None  # breaks the reference cycle between the exception and its traceback
+        if type(raised) is not StopIteration and self.runner.on_error is not None:
+            self.runner.on_error(raised)
         try:
             raise raised
         finally:
@@ -233,9 +235,12 @@ def _make_task(loop: SharedLoop, body: Any, **options: Any) -> asyncio.Task[Any]
 
 
 class StepRunner:
-    """Runs coroutine steps, one at a time, in the greenlet that created it, while that greenlet is in ``serve``."""
+    """Runs coroutine steps, one at a time, in the greenlet that created it, while that greenlet is in ``serve``.
 
-    __slots__ = ("_first_step", "_queue", "busy", "greenlet", "loop", "stopped", "switcher", "yield_if_due")
+    The loop calls ``on_error`` with each exception that ends one of these coroutines, in that coroutine's context.
+    """
+
+    __slots__ = ("_first_step", "_queue", "busy", "greenlet", "loop", "on_error", "stopped", "switcher", "yield_if_due")
 
     def __init__(self, loop: SharedLoop) -> None:
         self.stopped = False  # makes ``serve`` return; the loop then runs the steps itself
@@ -246,6 +251,7 @@ class StepRunner:
         self.busy = True  # False only while waiting for a step
         self._queue: list[Any] = []  # steps that arrived while it was busy; an empty deque would take 0.8 kB
         self._first_step: tuple[Callable[[], object], Context] | None = None
+        self.on_error: Callable[[BaseException], None] | None = None
         loop.runners.add(self)
 
     def start(self, body: Coroutine[Any, Any, Any], context: Context) -> asyncio.Task[Any]:
@@ -322,6 +328,7 @@ class StepRunner:
     def detach(self) -> None:
         """Stop serving, leaving the remaining steps to the loop."""
         self.stopped = True
+        self.on_error = None
         self.loop.runners.discard(self)
         for coroutine in self._queue:
             coroutine.notify_loop()

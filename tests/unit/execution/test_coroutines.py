@@ -75,6 +75,11 @@ def test_limit_that_expires_after_the_last_step_leaves_the_result(pool: str) -> 
 
 
 @green_pools
+def test_limit_reaches_the_task_once_if_another_of_its_coroutines_blocks(pool: str) -> None:
+    coroutine_scene(pool, load_program("coroutines/limit_in_background"))
+
+
+@green_pools
 def test_blocking_call_in_coroutine_blocks_only_its_own_task(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/blocking_call"))
 

@@ -1,0 +1,62 @@
+"""The limit is raised in the blocking call, whichever of the task's coroutines has made it."""
+
+import asyncio
+import time
+from types import SimpleNamespace
+
+from greenworker.base.current import CURRENT
+from greenworker.errors import SoftTimeLimitExceeded, StopTask
+from tests.programs.coroutines.common import in_pool, never
+from tests.support.polling import wait_until
+
+blocked, background = [], []
+
+
+async def blocks():
+    blocked.append(1)
+    time.sleep(20)
+
+
+async def leaves_it_alone():
+    background.append(asyncio.create_task(blocks()))
+    await never.wait()
+
+
+async def awaits_it():
+    await asyncio.create_task(blocks())
+
+
+async def gathers_it():
+    await asyncio.gather(blocks(), never.wait(), return_exceptions=True)
+
+
+async def groups_it():
+    async with asyncio.TaskGroup() as group:
+        group.create_task(blocks())
+        group.create_task(never.wait())
+
+
+def task(way):
+    async def body():
+        CURRENT.set(SimpleNamespace(run=runs[ways.index(way)]))
+        try:
+            await way()
+        except* SoftTimeLimitExceeded:
+            await asyncio.sleep(0.05)  # a second interruption would end this cleanup
+        return "cleaned up"
+
+    return body
+
+
+ways = [leaves_it_alone, awaits_it, gathers_it, groups_it]
+for limit in SoftTimeLimitExceeded, StopTask:
+    blocked.clear()
+    pool, runs, outcome = in_pool(*map(task, ways))
+    wait_until(lambda: len(blocked) == len(ways))
+    assert all(run.throw(limit()) for run in runs)
+    assert pool.join(5), outcome
+    if limit is StopTask:
+        assert all(isinstance(each, BaseException) for each in outcome), outcome
+    else:
+        assert outcome == ["cleaned up"] * len(ways), outcome
+assert [type(each.exception()) for each in background] == [SoftTimeLimitExceeded, StopTask]
