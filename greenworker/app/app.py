@@ -368,6 +368,9 @@ class App(Client):
         Each call is a signature or a ``(task, args, kwargs, options)`` tuple whose trailing items are optional. Raises
         the same errors as ``apply_async``, and BulkError, which lists the sent and unsent calls, if the broker does not
         confirm some. If a call is invalid, the calls before it may have been sent, unless it is among the first 100.
+
+        A generator may reuse its lists and dicts for the next call, but must not change other objects among the
+        arguments, such as models.
         """
         return send_all(self, calls)
 

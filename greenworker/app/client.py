@@ -28,7 +28,7 @@ from greenworker.app.remote.events import Events
 from greenworker.app.result import AsyncResult, EagerResult, Result
 from greenworker.app.send import outages
 from greenworker.app.send.messages import (
-    Arguments,
+    CallParts,
     MessageTemplate,
     MessageTemplates,
     id_of,
@@ -416,16 +416,16 @@ class Client(ABC):
             self._templates.add(merged, settings, message, outgoing)
         return outgoing
 
-    def prepare_series(self, name: str, calls: Sequence[Arguments], options: Mapping[str, Any]) -> Iterator[Outgoing]:
-        """Like ``prepare`` for each of ``calls``, but work out only once what they have in common."""
-        (args, kwargs), *others = calls
+    def prepare_series(self, calls: Iterable[CallParts]) -> Iterator[Outgoing]:
+        """Like ``prepare`` for calls with equal names and options, but work out only once what they have in common."""
+        (name, args, kwargs, options), *others = calls
         yield self.prepare(name, args, kwargs, options)  # this leaves a template, if the options allow one
         if not others:
             return
         template = self._template_for_any_arguments(name, options)
         if template is None:
-            for args, kwargs in others:
-                yield self.prepare(name, args, kwargs, options)
+            for call in others:
+                yield self.prepare(*call)
         else:
             message = self.message(name, None, None, {})
             yield from template.series(message, others, self._clock.utcnow().timestamp())

@@ -7,22 +7,24 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import itemgetter
 from typing import Any
 
 from greenworker.app.client import Client
 from greenworker.app.result import AsyncResult
 from greenworker.app.send import outages
-from greenworker.app.send.messages import Arguments, id_of
+from greenworker.app.send.messages import CallParts, id_of
 from greenworker.app.send.overrides import SendCall, apply_overrides, is_original, is_overridden
 from greenworker.app.send.unique import may_lock, publish_locked
 from greenworker.app.signature import Callee, Signature
 from greenworker.broker.publisher import Outgoing
-from greenworker.errors import BulkError, PublishError
+from greenworker.errors import BulkError, LimitStoreError, PublishError
 
 CHUNK = 1_000  # messages confirmed together; larger chunks are no faster and use more memory
+_CONTAINERS = frozenset({dict, list, tuple})
+_name_and_options = itemgetter(0, 3)  # of CallParts
 
 type Call = Mapping[str, Any] | Sequence[Any]  # a signature, or (task, args, kwargs, options) with only task required
-_Parts = tuple[str, Sequence[Any] | None, Mapping[str, Any] | None, Mapping[str, Any]]  # name, args, kwargs, options
 
 
 def send_all(app: Client, calls: Iterable[Call]) -> list[AsyncResult]:
@@ -36,7 +38,7 @@ def send_all(app: Client, calls: Iterable[Call]) -> list[AsyncResult]:
     return sent
 
 
-def _apply_overrides(app: Client, chunk: list[_Parts]) -> list[_Parts]:
+def _apply_overrides(app: Client, chunk: list[CallParts]) -> list[CallParts]:
     """Return ``chunk`` after applying the project's overrides of ``apply_async`` and ``send_task``."""
     tasks = {name: app.tasks.find(name) for name in {name for name, _, _, _ in chunk}}
     if not any(is_overridden(app, task) for task in tasks.values()):
@@ -45,7 +47,7 @@ def _apply_overrides(app: Client, chunk: list[_Parts]) -> list[_Parts]:
     return [(each.name, each.args, each.kwargs, each.options) for each in calls]
 
 
-def _send_chunk(app: Client, chunk: Sequence[_Parts], sent: list[AsyncResult]) -> list[AsyncResult]:
+def _send_chunk(app: Client, chunk: Sequence[CallParts], sent: list[AsyncResult]) -> list[AsyncResult]:
     prepared: list[Outgoing] = []
     results: list[AsyncResult] = []
     duplicates: dict[str, str] = {}  # see unique.publish_locked
@@ -57,60 +59,47 @@ def _send_chunk(app: Client, chunk: Sequence[_Parts], sent: list[AsyncResult]) -
             results += [app.result_of(outgoing, duplicates) for outgoing in prepared]
         else:
             outages.publish(app.publisher, _prepare_lazily(app, chunk, prepared, results), app.outage_timeout)
-    except PublishError as exc:
+    except (PublishError, LimitStoreError) as exc:
         if len(prepared) < len(chunk):  # a call failed to encode: raise as for any invalid call
             raise
         raise _bulk_error(app, chunk, prepared, sent, exc, duplicates=duplicates) from exc
     return results
 
 
-def _may_lock(app: Client, chunk: Sequence[_Parts]) -> bool:
+def _may_lock(app: Client, chunk: Sequence[CallParts]) -> bool:
     if any("headers" in options for _, _, _, options in chunk):  # a resent message may carry a lock header
         return True
     return any(may_lock(app.tasks.find(name), app.settings) for name in {name for name, _, _, _ in chunk})
 
 
 def _prepare_lazily(
-    app: Client, chunk: Sequence[_Parts], prepared: list[Outgoing], results: list[AsyncResult]
+    app: Client, chunk: Sequence[CallParts], prepared: list[Outgoing], results: list[AsyncResult]
 ) -> Iterator[Outgoing]:
     """Yield the messages of ``chunk`` lazily, so that the broker can start on the first ones sooner.
 
     Each is appended to ``prepared``, and its result to ``results``.
     """
-    for name, calls, options in _series(chunk):
-        for outgoing in app.prepare_series(name, calls, options):
+    for _, series in itertools.groupby(chunk, _name_and_options):
+        for outgoing in app.prepare_series(series):
             prepared.append(outgoing)
             results.append(app.result_of(outgoing, {}))
             yield outgoing
 
 
-def _series(chunk: Sequence[_Parts]) -> list[tuple[str, list[Arguments], Mapping[str, Any]]]:
-    """Gather the arguments of consecutive calls that have the same name and options."""
-    series = []
-    calls: list[Arguments] = []
-    last_name = last_options = None
-    for name, args, kwargs, options in chunk:
-        # Comparing the values would take as long as it saves, and could run the project's code.
-        has_same_options = options is last_options or not (options or last_options)
-        if name != last_name or not has_same_options:
-            calls = []
-            series.append((name, calls, options))
-            last_name, last_options = name, options
-        calls.append((args, kwargs))
-    return series
-
-
 def _bulk_error(
     app: Client,
-    chunk: Sequence[_Parts],
+    chunk: Sequence[CallParts],
     prepared: Sequence[Outgoing],
     sent: list[AsyncResult],
-    exc: PublishError,
+    exc: PublishError | LimitStoreError,
     *,
     duplicates: Mapping[str, str],
 ) -> BulkError:
     """Build the BulkError: add the published calls of ``chunk`` to ``sent``, and list the rest as unsent."""
-    missing = set(map(id_of, prepared if exc.unpublished is None else exc.unpublished))
+    unpublished = None  # not known, as when the locks of unique tasks could not be taken
+    if isinstance(exc, PublishError):
+        unpublished = exc.unpublished
+    missing = set(map(id_of, prepared if unpublished is None else unpublished))
     unsent: list[Signature] = []
     for (name, args, kwargs, options), outgoing in zip(chunk, prepared, strict=True):
         task_id = id_of(outgoing)
@@ -121,17 +110,40 @@ def _bulk_error(
     named = ", ".join(f"{each.task}[{each.options['task_id']}]" for each in unsent[:3])
     more = f" and {len(unsent) - 3} more" if len(unsent) > 3 else ""
     error = BulkError(f"{len(sent)} task(s) sent, then failed to send {named}{more}: {exc}", sent, unsent)
-    error.unpublished = exc.unpublished
+    error.unpublished = unpublished
     return error
 
 
-def _chunks(app: Client, calls: Iterable[Call]) -> Iterator[list[_Parts]]:
+def _chunks(app: Client, calls: Iterable[Call]) -> Iterator[list[CallParts]]:
     iterator = iter(calls)
-    while chunk := [_parts(app, call) for call in itertools.islice(iterator, CHUNK)]:
+    while chunk := [_as_of_now(_parts(app, call)) for call in itertools.islice(iterator, CHUNK)]:
         yield chunk
 
 
-def _parts(app: Client, call: Call) -> _Parts:
+def _as_of_now(parts: CallParts) -> CallParts:
+    """Return a copy, because a generator may change its lists and dicts before this call is encoded."""
+    name, args, kwargs, options = parts
+    if not (args or kwargs or options):
+        return name, (), {}, {}
+    try:
+        return name, _copy_containers(args), _copy_containers(kwargs), _copy_containers(options)
+    except RecursionError:  # encoding it has a better error
+        return parts
+
+
+def _copy_containers(value: Any) -> Any:
+    """Unlike ``deepcopy``, leave other objects alone: copying those is slow, and runs the project's code."""
+    kind = type(value)
+    if kind is dict:
+        return {key: _copy_containers(each) for key, each in value.items()}
+    if kind is not list and kind is not tuple:
+        return value
+    if _CONTAINERS.isdisjoint(map(type, value)):
+        return kind(value)
+    return kind([_copy_containers(each) for each in value])
+
+
+def _parts(app: Client, call: Call) -> CallParts:
     if isinstance(call, (tuple, list)) and 1 <= len(call) <= 4:
         parts: list[Any] = [*call, None, None, None]
         task, args, kwargs, options = parts[:4]

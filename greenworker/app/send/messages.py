@@ -34,7 +34,8 @@ from greenworker.settings.model import Settings
 _PACKAGE_PREFIX = f"{__name__.partition('.')[0]}."
 NOTHING_ROUTED: Mapping[str, Any] = MappingProxyType({})
 
-type Arguments = tuple[Sequence[Any] | None, Mapping[str, Any] | None]  # the args and kwargs of a call
+# A call's task name, args, kwargs and options
+type CallParts = tuple[str, Sequence[Any] | None, Mapping[str, Any] | None, Mapping[str, Any]]
 
 ROUTED = (*DESTINATION_KEYS, "priority")
 
@@ -379,13 +380,13 @@ class MessageTemplate:
         }
         return Outgoing(Envelope(body, content_type, content_encoding, headers, properties), *self._destination)
 
-    def series(self, message: TaskMessage, calls: Iterable[Arguments], timestamp: float) -> Iterator[Outgoing]:
+    def series(self, message: TaskMessage, calls: Iterable[CallParts], timestamp: float) -> Iterator[Outgoing]:
         """Yield a message for each of ``calls``, which differs from ``message`` only in its id and arguments.
 
         This changes ``message``, because a new one for each call would take a fifth longer.
         """
         is_root = message.root_id == message.id
-        for args, kwargs in calls:
+        for _, args, kwargs, _ in calls:
             message.id = new_id()
             message.correlation_id = message.id
             if is_root:

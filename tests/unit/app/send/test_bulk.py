@@ -238,6 +238,42 @@ def test_unique_lock_is_released_if_acquire_reply_is_lost(app: App) -> None:
     assert locks.holders == {}
 
 
+def test_bulk_error_lists_the_calls_if_the_store_of_locks_fails(app: App) -> None:
+    class FailsLater(Locks):
+        def acquire(self, claims: Sequence[PermitClaim]) -> list[ClaimResult]:
+            is_first = not self.holders
+            results = super().acquire(claims)
+            if not is_first:
+                raise LimitStoreError("the connection broke")
+            return results
+
+    app.use_limits(cast(LimitStore, FailsLater()))
+    mail = app.task(name="shop.mail", unique="by args for 1h")(lambda to: None)
+    with pytest.raises(BulkError, match="the connection broke") as caught:
+        mail.bulk((number,) for number in range(CHUNK + 2))
+    assert len(caught.value.sent) == CHUNK
+    assert [each.args for each in caught.value.unsent] == [(CHUNK,), (CHUNK + 1,)]
+
+
+def test_calls_with_equal_options_keep_their_own_values(project: Project) -> None:
+    flags = [1, True, 1.0]
+    project.app.bulk(("shop.add", [], {}, {"headers": {"flag": flag}}) for flag in flags)
+    assert repr([each.headers["flag"] for each in project.publisher.messages]) == repr(flags)
+
+
+def test_a_generator_may_reuse_its_lists_and_dicts(project: Project) -> None:
+    def calls() -> Iterator[Any]:
+        row, kwargs, options = {"ids": []}, {}, {}
+        for number in range(3):
+            row["ids"][:] = [number]
+            kwargs["y"] = options["priority"] = number
+            yield "shop.add", [row], kwargs, options
+
+    project.app.bulk(calls())
+    sent = [(each.args, each.kwargs, each.priority) for each in project.publisher.messages]
+    assert sent == [([{"ids": [number]}], {"y": number}, number) for number in range(3)]
+
+
 @pytest.mark.parametrize("call", [3, (), (1, 2, 3, 4, 5), (None, [1]), "shop.add"])
 def test_malformed_call_raises_type_error(app: App, call: Any) -> None:
     with pytest.raises(TypeError, match="bulk: expected"):
