@@ -197,7 +197,8 @@ def exit_code(
         print_stderr(
             f"greenworker {command}: no reply from {who} within {units.format_duration(timeout)}. "
             f"Check that workers are running on {broker}, or raise --timeout if they are busy. "
-            "If the project has its own control_exchange, serializer or transport options, the command needs -A."
+            "If the project has its own control_exchange, serializer or transport options, the command needs -A, "
+            "and no setting that overrides them."
         )
     unsupported = [node for node, reply in replies.items() if is_unknown(sent, reply)]
     if unsupported:

@@ -49,7 +49,8 @@ LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 OriginKind = Literal["default", "project", "file", "environment", "override"]
 
 DEFAULT_CONTROL_EXCHANGE = "celery"
-_EXCHANGE = one_word("NAME", "a name without spaces")
+# RabbitMQ reserves "amq.", and allows 255 bytes for the name of a queue, which also contains a node's name or a UUID.
+_EXCHANGE = Text("NAME", "up to 127 ASCII characters without spaces, and not amq.*", r"(?!amq(\.|$))[!-~]{1,127}")
 _FILE = Text("FILE", "a file path", r"[^\n\0]{1,4096}")
 _KEYS = Names(
     "KEY,...",
