@@ -28,7 +28,6 @@ from typing import Any, NoReturn
 from greenworker.app.context import CURRENT
 from greenworker.base.clock import Ticker, Timer
 from greenworker.base.current import current_run
-from greenworker.errors import StopTask
 from greenworker.green.aio.loops import AsyncioState
 from greenworker.green.aio.runners import CoroutineWrapper, SharedLoop, StepRunner
 from greenworker.green.base import Backend
@@ -67,6 +66,7 @@ class CoroutineCall(CoroutineWrapper):
         "_pending",
         "_result",
         "context",
+        "interruption",
         "task",
     )
 
@@ -81,6 +81,7 @@ class CoroutineCall(CoroutineWrapper):
         self._error: BaseException | None = None
         self._has_ended = False
         self.task: asyncio.Task[Any] | None = None
+        self.interruption: BaseException | None = None  # what it was cancelled for, in a green pool
 
     def outcome(self) -> Any:
         """Return the coroutine's result, or raise its exception."""
@@ -113,7 +114,8 @@ class CoroutineCall(CoroutineWrapper):
             return
         if isinstance(exc, Exception):
             self.interrupt(exc)
-        elif isinstance(exc, StopTask):
+        else:
+            self.interruption = exc
             self.cancel()
 
     def send(self, value: Any) -> Any:
@@ -233,7 +235,6 @@ def _run_in_greenlet(loop: Any, body: Coroutine[Any, Any, Any], around: Around |
     call = CoroutineCall(body, around, runner.stop)
     runner.on_error = call.pass_on
     call.task = runner.start(call, call.context)
-    interruption: BaseException | None = None
     try:
         while not runner.stopped:
             try:
@@ -242,13 +243,13 @@ def _run_in_greenlet(loop: Any, body: Coroutine[Any, Any, Any], around: Around |
                 # Drop this greenlet's frames: the coroutine's own frames show where the task is.
                 loop.call_soon_threadsafe(call.interrupt, exc.with_traceback(None))
             except BaseException as exc:  # re-raised below, after the coroutine has cleaned up
-                interruption = exc
+                call.interruption = exc
                 loop.call_soon_threadsafe(call.cancel)
     finally:
         runner.detach()
         call.task = None  # break a reference cycle that would keep the task's arguments alive
-    if interruption is not None:
-        raise interruption.with_traceback(call.traceback())
+    if call.interruption is not None:
+        raise call.interruption.with_traceback(call.traceback())
     return call.outcome()
 
 

@@ -23,6 +23,7 @@ from typing import Any
 
 from greenlet import getcurrent
 
+from greenworker.errors import StopTask
 from greenworker.green.aio.loops import AsyncioState, StateSwitcher
 
 
@@ -57,6 +58,7 @@ class CoroutineWrapper(Coroutine[Any, Any, Any]):
     cr_frame = property(attrgetter("_body.cr_frame"))
     cr_origin = property(attrgetter("_body.cr_origin"))
     cr_running = property(attrgetter("_body.cr_running"))
+    cr_state = property(attrgetter("_body.cr_state"))  # from Python 3.15 on
     cr_suspended = property(attrgetter("_body.cr_suspended"))
 
     def close(self) -> None:
@@ -119,6 +121,16 @@ class BoundCoroutine(CoroutineWrapper):
         except BaseException as exc:
             self._raised = exc
         self.finished = True
+
+    @property
+    def was_stopped(self) -> bool:
+        """Whether a hard time limit or a stop has ended its last step."""
+        return isinstance(self._raised, StopTask)
+
+    def cancel_step(self) -> None:
+        """Turn a step that has not begun into a cancellation, as asyncio does with one that is only scheduled."""
+        self._function = self._body.throw
+        self._argument = asyncio.CancelledError()
 
     def notify_loop(self) -> None:
         """Complete the PendingStep that the loop is waiting for, if any."""
@@ -304,6 +316,9 @@ class StepRunner:
                 if waiting_loop is None:  # the step blocked, and the loop has moved on
                     AsyncioState.suspend()
                     coroutine.notify_loop()
+                    if coroutine.was_stopped:  # the loop would cancel the others only after their own blocking calls
+                        for waiting in queue:
+                            waiting.cancel_step()
             if waiting_loop is not None:
                 target, waiting_loop = waiting_loop, None
                 self._wait_behind(target)

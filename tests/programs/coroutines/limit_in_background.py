@@ -56,7 +56,27 @@ for limit in SoftTimeLimitExceeded, StopTask:
     assert all(run.throw(limit()) for run in runs)
     assert pool.join(5), outcome
     if limit is StopTask:
-        assert all(isinstance(each, BaseException) for each in outcome), outcome
+        assert all(type(each) is StopTask for each in outcome), outcome
     else:
         assert outcome == ["cleaned up"] * len(ways), outcome
 assert [type(each.exception()) for each in background] == [SoftTimeLimitExceeded, StopTask]
+
+
+async def groups_many():
+    async with asyncio.TaskGroup() as group:
+        for _ in range(3):
+            group.create_task(blocks())
+
+
+async def gathers_many():
+    await asyncio.gather(blocks(), blocks(), blocks())
+
+
+# The others wait for the first one's call to end, and must not begin theirs once the task has been stopped.
+ways = [groups_many, gathers_many]
+blocked.clear()
+pool, runs, outcome = in_pool(*map(task, ways))
+wait_until(lambda: len(blocked) == len(ways))
+time.sleep(0.01)  # for the loop to queue their first steps
+assert all(run.throw(StopTask()) for run in runs)
+assert pool.join(5) and len(blocked) == len(ways), (outcome, blocked)

@@ -25,6 +25,11 @@ def test_coroutine_result_and_exception_are_propagated(pool: str) -> None:
 
 
 @every_pool
+def test_anyio_can_inspect_and_cancel_coroutines_that_have_not_started(pool: str) -> None:
+    coroutine_scene(pool, load_program("coroutines/inspection"))
+
+
+@every_pool
 def test_coroutine_run_leaves_no_reference_cycles(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/no_garbage"))
 
