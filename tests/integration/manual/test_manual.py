@@ -35,6 +35,9 @@ UPGRADE_STEPS = {
     "docs/explanation/isolation.md": "`concurrency = auto`",
     "docs/getting-started/from-celery.md": "`concurrency = auto`",
 }
+# Upgrade steps that touch many pages: words of the step, the old text, and what replaces it. Expecting all those pages
+# to fail would leave the rest of their examples untested.
+UPGRADE_EDITS = [("The node is `celery@HOST`", "greenworker@HOST", "...@HOST")]
 
 
 def page_id(page: Path) -> str:
@@ -75,11 +78,16 @@ def test_examples_on_page_run(page: Path, tmp_path: Path, web_url: str, request:
 @pytest.mark.packages
 @pytest.mark.parametrize("name", [name for name in files_of(RELEASES[-1], "README.md", "docs") if name.endswith(".md")])
 def test_examples_of_the_last_release_run(name: str, tmp_path: Path, web_url: str, request) -> None:
-    if step := UPGRADE_STEPS.get(name):
-        assert step in (REPOSITORY / "CHANGELOG.md").read_text()
-        request.applymarker(pytest.mark.xfail(reason=step, raises=AssertionError, strict=True))
+    changelog = (REPOSITORY / "CHANGELOG.md").read_text()
     root = released(RELEASES[-1], tmp_path, "README.md", "docs", "examples")
-    follow(root / name, root, tmp_path, web_url, request)
+    page = root / name
+    for step, old, new in UPGRADE_EDITS:
+        assert step in changelog
+        page.write_text(page.read_text().replace(old, new))
+    if step := UPGRADE_STEPS.get(name):
+        assert step in changelog
+        request.applymarker(pytest.mark.xfail(reason=step, raises=AssertionError, strict=True))
+    follow(page, root, tmp_path, web_url, request)
 
 
 def follow(page: Path, root: Path, tmp_path: Path, web_url: str, request: pytest.FixtureRequest) -> None:
