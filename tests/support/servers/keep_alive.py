@@ -62,10 +62,13 @@ class Handler(BaseHTTPRequestHandler):
     def handle(self) -> None:
         self.number = next(self.server.numbers)
         self.server.open_connections.add(self.number)
-        try:
-            super().handle()
-        finally:
-            self.server.open_connections.remove(self.number)
+        super().handle()
+
+    def finish(self) -> None:
+        super().finish()
+        # The server would close it only later, and a test that waits for that must not find it still open.
+        self.connection.close()
+        self.server.open_connections.remove(self.number)
 
     def do_POST(self) -> None:
         if self.path.endswith("/unread"):
