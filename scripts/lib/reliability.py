@@ -104,7 +104,7 @@ task is *confirmed* once its `delay()` has returned.
   instead.
 - Redis copies data to its replicas with a delay. A failover after a crash can lose the latest tasks and results, and
   repeat tasks that were just acked.
-- After Redis has been killed, run `redis-check-aof --fix` before you start it. Otherwise
+- After Redis has been killed, run `redis-check-aof --fix` on its newest `*.incr.aof` file before you start it. Otherwise
   [a bug](https://github.com/valkey-io/valkey/pull/4342) seen in Redis 7.0 can lose tasks at the following restart.
 
 ### PostgreSQL

@@ -47,9 +47,9 @@ class RedisServer:
         """Start the server and wait until it responds. Raise RuntimeError, with its log, after ``timeout`` seconds."""
         self.folder.mkdir(parents=True, exist_ok=True)
         # After a kill in the middle of a write, Redis itself would keep half of a script. See
-        # docs/explanation/reliability.md.
-        for manifest in self.folder.glob("appendonlydir/*.manifest"):
-            repair = [shutil.which("valkey-check-aof") or "redis-check-aof", "--fix", str(manifest)]
+        # docs/explanation/reliability.md. Given the manifest, Valkey 9.1's tool takes its own base file for damaged.
+        for file in self.folder.glob("appendonlydir/*.incr.aof"):
+            repair = [shutil.which("valkey-check-aof") or "redis-check-aof", "--fix", str(file)]
             subprocess.run(repair, input=b"y\n", capture_output=True, timeout=timeout, check=True)
         # setpriv kills the server if the test run is killed.
         command = ["setpriv", "--pdeathsig", "KILL", *self._command()]
