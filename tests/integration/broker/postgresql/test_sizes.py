@@ -47,6 +47,9 @@ def driver_at(url):
 def rows_read(url):
     """Count the messages and chunks that scans have read, also in indexes. A server process reports when it ends."""
     wait_until(lambda: not query(url, "SELECT 1 FROM pg_stat_activity WHERE application_name = 'sizes'"))
+    # PostgreSQL 14 answers from a snapshot that can be half a second old. Later versions have none, and return NULL.
+    [(ended,)] = query(url, "SELECT now()::text")
+    wait_until(lambda: not query(url, f"SELECT 1 WHERE pg_stat_get_snapshot_timestamp() < '{ended}'"))
     total = "SELECT sum(pg_stat_get_tuples_returned(oid)) FROM pg_class WHERE relname ~ '^(messages|history)'"
     return query(url, f"{total} AND relnamespace = current_schema()::regnamespace")[0][0]
 
