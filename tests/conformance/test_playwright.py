@@ -70,10 +70,17 @@ def test_tasks_use_one_browser_in_turn(scene: Scene) -> None:
     assert scene.workers[0].pid not in pids(scene, "opened")
 
 
-@pytest.mark.parametrize("how", ["time_limit", "soft_time_limit", "terminate", "crash"])
+def test_the_browser_is_still_usable_after_a_soft_time_limit(scene: Scene) -> None:
+    child = render(scene, "ready")
+    hanging = scene.call("hang", soft_time_limit=LIMIT)
+    assert hanging.get(timeout=TIMEOUT) == "caught"
+    assert render(scene, "afterwards") == child
+
+
+@pytest.mark.parametrize("how", ["time_limit", "terminate", "crash"])
 def test_a_stopped_task_leaves_no_browser_behind(scene: Scene, how: str) -> None:
     child, processes = browser_of(scene)
-    hanging = scene.call("hang", **({how: LIMIT} if how.endswith("limit") else {}))
+    hanging = scene.call("hang", **({how: LIMIT} if how == "time_limit" else {}))
     wait_until(lambda: child in pids(scene, "hanging"), TIMEOUT, "the page to hang")
     with suppress(psutil.NoSuchProcess):
         processes += [each.pid for each in psutil.Process(child).children(recursive=True)]  # with the page's renderer
@@ -81,7 +88,7 @@ def test_a_stopped_task_leaves_no_browser_behind(scene: Scene, how: str) -> None
         scene.client.control.revoke(hanging.id, terminate=True)
     elif how == "crash":
         psutil.Process(child).kill()
-    expected = {"time_limit": "TimeLimit", "soft_time_limit": "caught", "terminate": "Revoked", "crash": "WorkerLost"}
+    expected = {"time_limit": "TimeLimit", "terminate": "Revoked", "crash": "WorkerLost"}
     assert expected[how] in repr(hanging.get(timeout=TIMEOUT, propagate=False))
     wait_for_exit([child, *processes])
     assert render(scene, "afterwards") != child
