@@ -1,6 +1,5 @@
 """A call lasts until its body has been read, and fails if that breaks off or times out. The clients are real."""
 
-import os
 import socket
 import struct
 import threading
@@ -17,7 +16,7 @@ from tests.support import speed
 from tests.support.celery_compat.celery_versions import install
 from tests.support.polling import wait_until
 from tests.support.programs import load_program
-from tests.support.worker import Worker
+from tests.support.worker import REPOSITORY, Worker
 
 pytestmark = pytest.mark.full
 
@@ -155,7 +154,7 @@ def test_async_def_tasks(readers, client):
 @pytest.mark.packages
 def test_anthropic(open_scene):
     folder = install("anthropic", ["--no-compile", "anthropic"], timeout=300.0)
-    with open_readers(open_scene, PYTHONPATH=os.fspath(folder)) as readers:
+    with open_readers(open_scene, PYTHONPATH=f"{folder}:{REPOSITORY}") as readers:
         readers.check_endings("anthropic")
         readers.check_endings("async_anthropic")
 
