@@ -16,7 +16,7 @@ import sys
 import venv
 from collections.abc import Sequence
 from functools import cache
-from importlib.metadata import distributions
+from importlib.metadata import distributions, requires
 from pathlib import Path
 
 from tests.support.worker import REPOSITORY
@@ -62,6 +62,8 @@ def programs(name: str) -> Path:
         ours += ("langgraph", "langchain-openai")
     requirements = ours if name.startswith(OWN) else REQUIREMENTS[name.removesuffix(CONDA)]
     made, wanted = folder / "made", " ".join(requirements)  # the file says what was installed
+    if name.startswith(OWN) and source is None:  # this checkout's own requirements may change too
+        wanted += " ".join(["", *(requires(OWN) or ())])
     if not made.exists() or made.read_text() != wanted:
         _make_with_conda(folder) if name.endswith(CONDA) else venv.create(folder, clear=True, with_pip=True)
         if source is not None:
