@@ -330,7 +330,7 @@ class StepRunner:
     def _wait_behind(self, waiting_loop: Any) -> None:
         """After the last step, let the loop run its other steps before this greenlet goes on.
 
-        Going on at once would interrupt the loop for each task that ends, which took a sixth of a task's CPU time. No
+        Going on at once would interrupt the loop for each task that ends, at up to a sixth of its CPU time. No
         time limit can expire unjustly meanwhile, because the hub makes this call before any that is scheduled later.
         """
         self.switcher.run_soon(self.wake)
