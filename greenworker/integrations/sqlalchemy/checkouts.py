@@ -109,7 +109,10 @@ class Checkouts:
         else:
             connection = self._take(pool)
         held[connection] = holder
-        note_pooled(run, connection.dbapi_connection)
+        driver_connection = getattr(connection, "dbapi_connection", None)
+        if driver_connection is None:
+            driver_connection = connection.connection  # its name before SQLAlchemy 1.4.24
+        note_pooled(run, driver_connection)
         return connection
 
     def _connect_exhausted(self, pool: Any, run: CurrentRun, holder: Holder) -> Any:

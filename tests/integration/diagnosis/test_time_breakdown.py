@@ -176,5 +176,5 @@ def test_queries_of_old_sqlalchemy_are_counted(shop, version):
     (shop.scene.folder / "shop.py").write_text(load_program("diagnosis/counted_queries"))
     worker = shop.start(worker={"concurrency": 100}, **BEGIN_GREEN)
     row = measure(shop, {"four": 30})["four"]
-    assert (row["failed"], row["queries"]) == (0, 120)
+    assert (row["failed"], row["queries"]) == (0, 120), worker.output
     assert "Cannot a" not in worker.output  # adapt, or ask
