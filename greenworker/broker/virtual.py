@@ -15,8 +15,8 @@ from typing import Any
 from kombu.utils.json import JSONEncoder, object_hook
 
 from greenworker.errors import EncodeError
-from greenworker.protocol import fast_json
 from greenworker.protocol.message import Envelope
+from greenworker.protocol.serialization import parse_json
 
 # Properties that kombu's virtual transports add for their own use: a message's origin and its body encoding.
 TRANSPORT_PROPERTIES = ("delivery_tag", "delivery_info", "body_encoding")
@@ -49,7 +49,7 @@ def decode_message(text: str) -> dict[str, Any]:
     Raise ValueError if ``text`` is not JSON, is nested too deeply, or has a value that does not match its type marker.
     """
     try:
-        decode = _decode_typed if _TYPED in text else fast_json.parse
+        decode = _decode_typed if _TYPED in text else parse_json
         message: dict[str, Any] = decode(text)
     except Exception as exc:  # kombu's decoders for typed values may raise anything
         raise ValueError(f"{type(exc).__name__}: {exc}") from None

@@ -22,7 +22,6 @@ from greenworker.base.records import record
 from greenworker.errors import EncodeError, MalformedMessage
 from greenworker.protocol import compression as compressions
 from greenworker.protocol.display import bounded_repr, preview
-from greenworker.protocol.fast_json import are_plain
 from greenworker.protocol.fields import (
     MAX_ID_BYTES,
     MAX_RECEIVED_ID_BYTES,
@@ -43,6 +42,7 @@ from greenworker.protocol.fields import (
 from greenworker.protocol.serialization import (
     JSON,
     MAX_DEPTH,
+    are_plain,
     check_depth,
     decode,
     encode,

@@ -3,13 +3,15 @@
 JSON is kombu's dialect, which writes datetimes, UUIDs, decimals and bytes as ``{"__type__": ..., "__value__": ...}``.
 A body that cannot contain such a type marker is decoded without the object hook. If a project registers its own codec
 as ``json`` or for ``application/json``, at any time, that codec is used instead.
+
+msgspec is three to five times as fast as the standard library, and gets the cases in which the two agree.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import Enum
 from typing import Any
 
@@ -19,7 +21,6 @@ from kombu.utils import json as kombu_json
 from kombu.utils.json import JSONEncoder, object_hook
 
 from greenworker.errors import EncodeError, MalformedMessage, SoftTimeLimitExceeded
-from greenworker.protocol import fast_json
 from greenworker.protocol.display import bounded_text, preview
 
 JSON = "application/json"
@@ -28,6 +29,19 @@ _CONTAINERS = (dict, list, tuple)
 
 _dumps: Callable[..., Any] = dumps
 _loads: Callable[..., Any] = loads
+
+_encode_fast: Callable[[Any], bytes] | None
+_decode_fast: Callable[[bytes | str], Any] | None
+try:
+    import msgspec.json
+except ImportError:  # in a subinterpreter, where InterpreterPoolExecutor imports a project's modules again
+    _encode_fast = _decode_fast = None
+else:
+    _encode_fast = msgspec.json.Encoder().encode
+    _decode_fast = msgspec.json.Decoder().decode
+
+# Not float, because msgspec writes NaN as null. Nor dates, UUIDs or bytes, which it writes without kombu's markers.
+_SCALARS = frozenset({str, int, bool, type(None)})
 
 
 def needs_conversion(value: Any) -> bool:
@@ -48,6 +62,7 @@ class AdvisingEncoder(JSONEncoder):
 
 
 _encode_json = AdvisingEncoder().encode
+_json = json.JSONDecoder()
 _typed_json = json.JSONDecoder(object_hook=object_hook)
 
 # An allowlist, because some codecs (idna, punycode) are very slow on certain inputs. kombu sends "binary" for bytes.
@@ -81,13 +96,13 @@ def encode(value: Any, serializer: str, *, is_plain: bool = False) -> tuple[byte
     """Serialize ``value`` and return ``(body, content_type, content_encoding)``.
 
     ``serializer`` is json, yaml, msgpack, pickle or another name in kombu's registry. Raise EncodeError if it cannot
-    encode the value, or is unknown or not installed. ``is_plain`` vouches that ``fast_json.encode_plain`` may have it.
+    encode the value, or is unknown or not installed. ``is_plain`` vouches that ``encode_plain`` may have it.
     """
     try:
         if serializer == "json" and has_stock_json_encoder():
             text = None
             if is_plain:
-                text = fast_json.encode_plain(value)
+                text = encode_plain(value)
             if text is None:
                 text = _encode_json(value).encode()
             return text, JSON, "utf-8"
@@ -181,12 +196,48 @@ def _decode_json(body: bytes | str, encoding: str, max_depth: int) -> Any:
     if may_have_markers:
         value = _typed_json.decode(text)
     else:
-        value = fast_json.parse(text)
+        value = parse_json(text)
     # Counting brackets is far cheaper than walking the value, and with few of them it cannot be too deep.
     brackets = text.count("[") + text.count("{")
     if brackets > max_depth:
         check_depth(value, max_depth, is_tree=True)
     return value
+
+
+def parse_json(text: bytes | str) -> Any:
+    """Return the value of a JSON text, whose bytes are UTF-8. Raise ValueError or RecursionError."""
+    if _decode_fast is not None:
+        try:
+            return _decode_fast(text)
+        except (msgspec.DecodeError, ValueError, RecursionError):
+            pass  # Python also reads NaN, Infinity and lone surrogates, and words the error otherwise
+    if not isinstance(text, str):
+        text = text.decode()
+    return _json.decode(text)
+
+
+def are_plain(values: Iterable[Any]) -> bool:
+    """Return whether each value is a string, an integer, a boolean, None, or a list of those."""
+    for value in values:
+        kind = type(value)
+        if kind in _SCALARS:
+            continue
+        if kind is not list or not _SCALARS.issuperset(map(type, value)):
+            return False
+    return True
+
+
+def encode_plain(value: Any) -> bytes | None:
+    """Return compact JSON for lists and dicts whose contents ``are_plain``, or None to leave it to Python's encoder."""
+    if _encode_fast is None:
+        return None
+    try:
+        text = _encode_fast(value)
+    except (TypeError, ValueError):  # such as a lone surrogate, or None as a key
+        return None
+    if not text.isascii():  # Python escapes those characters, and searches in Redis look for the escapes
+        return None
+    return text
 
 
 def check_depth(value: Any, max_depth: int, *, is_tree: bool = False) -> None:

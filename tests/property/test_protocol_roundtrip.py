@@ -121,7 +121,7 @@ def test_copied_message_equals_a_freshly_encoded_one(
     draft = drafts.find(first.task, options, in_force)
     assert draft is not None
     expected = encode_task(other, serializer=serializer, sent_at=sent_at)
-    assert draft.outgoing(other, sent_at).envelope == expected
+    assert draft.outgoing(other, sent_at.timestamp()).envelope == expected
 
 
 @settings(deadline=None)

@@ -13,7 +13,7 @@ from greenworker.base.records import record
 from greenworker.broker.delivery import Envelope, PredecodedMessage
 from greenworker.broker.redis.keys import DEFAULT_LAYOUT, Layout, queue_key
 from greenworker.broker.virtual import decode_message, encode_message, envelope_of
-from greenworker.protocol.fast_json import are_plain, encode_plain
+from greenworker.protocol.serialization import are_plain, encode_plain
 
 logger = logging.getLogger(__name__)
 

@@ -24,6 +24,7 @@ def test_coroutine_result_and_exception_are_propagated(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/outcomes"))
 
 
+@pytest.mark.full
 @every_pool
 def test_anyio_can_inspect_and_cancel_coroutines_that_have_not_started(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/inspection"))
@@ -74,11 +75,13 @@ def test_simultaneous_soft_and_hard_limits_cancel_coroutine(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/both_limits"))
 
 
+@pytest.mark.full
 @green_pools
 def test_limit_that_expires_after_the_last_step_leaves_the_result(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/ended_in_time"))
 
 
+@pytest.mark.full
 @green_pools
 def test_limit_reaches_the_task_once_if_another_of_its_coroutines_blocks(pool: str) -> None:
     coroutine_scene(pool, load_program("coroutines/limit_in_background"))

@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from kombu.utils import json as kombu_json
 
 from greenworker.broker.redis.message import pack
-from greenworker.protocol import fast_json
 from greenworker.protocol.message import TaskMessage, encode_task
+from greenworker.protocol.serialization import parse_json
 
 texts = st.text(st.characters(exclude_categories=()))  # with lone surrogates
 scalars = st.none() | st.booleans() | st.integers() | st.floats() | texts
@@ -33,7 +33,7 @@ class Size(enum.IntEnum):
 @example([2**64, -(10**30), -0.0, 5e-324, float("nan"), "\ud800"])
 def test_any_value_is_read_as_python_reads_it(value: Any) -> None:
     text = json.dumps(value)
-    assert repr(fast_json.parse(text)) == repr(json.loads(text))
+    assert repr(parse_json(text)) == repr(json.loads(text))
 
 
 @given(st.text('[]{}",:.-+eE019 \\utrfalsN\n\x00é', max_size=8))
@@ -46,9 +46,9 @@ def test_any_text_is_read_or_refused_as_python_does(text: str) -> None:
         expected = json.loads(text)
     except ValueError:
         with pytest.raises(ValueError, match=r"line \d+ column"):
-            fast_json.parse(text)
+            parse_json(text)
     else:
-        assert repr(fast_json.parse(text)) == repr(expected)
+        assert repr(parse_json(text)) == repr(expected)
 
 
 @given(values)
@@ -70,6 +70,7 @@ def test_arguments_and_headers_arrive_as_kombu_would_send_them(value: Any) -> No
     assert text.isascii()
 
 
+@pytest.mark.full
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="needs concurrent.interpreters")
 def test_a_subinterpreter_can_import_a_project_and_encode_its_tasks() -> None:
     inside = "import greenworker; print(greenworker.App('shop').prepare('add', [1], {}, {}).envelope.body[:4])"
