@@ -170,6 +170,7 @@ def test_failed_publish_is_retried_with_delay(make_app: MakeApp, clock: FakeCloc
     app = make_app("[beat]\nlease_timeout = 1s\n", router=router)
     app.schedule("nowhere", "shop.x", 10)
     with Beat(app, clock, tmp_path):
+        tries.clear()  # at its start, beat asks the router where the task goes
         clock.advance(10)
         wait_until(lambda: len(tries) >= 3)
     assert min(later - earlier for earlier, later in pairwise(tries)) > 0.2  # retries are a third of the lease apart
