@@ -383,7 +383,7 @@ class MessageTemplate:
     def series(self, message: TaskMessage, calls: Iterable[CallParts], timestamp: float) -> Iterator[Outgoing]:
         """Yield a message for each of ``calls``, which differs from ``message`` only in its id and arguments.
 
-        This changes ``message``, because a new one for each call would take a fifth longer.
+        This changes ``message``, which saves building a new one for each call.
         """
         is_root = message.root_id == message.id
         for _, args, kwargs, _ in calls:
