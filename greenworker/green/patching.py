@@ -291,6 +291,23 @@ def _standard_queues() -> Iterator[None]:
     vars(queue).update(classes, SimpleQueue=queue._PySimpleQueue)  # type: ignore[attr-defined]
 
 
+@contextlib.contextmanager
+def _without_report_of_recorded_lock() -> Iterator[None]:
+    """Keep eventlet from reporting the native lock of ``threading``, which only ``unpatching`` still refers to.
+
+    A report of more than that one lock is logged, because the others may be in use.
+    """
+    import logging
+
+    def is_about_other_locks(record: logging.LogRecord) -> bool:
+        return not record.getMessage().startswith("1 RLock(s) were not greened")
+
+    handler: Any = logging.lastResort  # eventlet uses a logger without a parent
+    handler.addFilter(is_about_other_locks)
+    yield
+    handler.removeFilter(is_about_other_locks)
+
+
 def _patch_eventlet() -> list[PatchFinding]:
     """Patch with eventlet, but without its wait callback for psycopg2: see ``integrations/psycopg2``."""
     import ssl
@@ -310,16 +327,12 @@ def _patch_eventlet() -> list[PatchFinding]:
     patcher.original("selectors")
     module: Any = threading
     unpatching.on_undo(functools.partial(setattr, module._after_fork, "__code__", module._after_fork.__code__))
-    with _standard_queues():
-        if sys.version_info >= (3, 13):
-            # This function's defaults hold a lock that eventlet cannot replace and would report on every start.
-            dummy_finalizer = module._DeleteDummyThreadOnDel.__del__
-            dummy_finalizer.__defaults__ = None
-            eventlet.monkey_patch(psycopg=False, subprocess=False)
-            dummy_finalizer.__defaults__ = module._active_limbo_lock, module._active
-            _patch_join()
-        else:
-            eventlet.monkey_patch(psycopg=False, subprocess=False)
+    with _standard_queues(), _without_report_of_recorded_lock():
+        eventlet.monkey_patch(psycopg=False, subprocess=False)
+    if sys.version_info >= (3, 13):
+        # eventlet cannot replace the lock in this function's defaults.
+        module._DeleteDummyThreadOnDel.__del__.__defaults__ = module._active_limbo_lock, module._active
+        _patch_join()
     guard.require("eventlet")
     # eventlet's version changes the class of the context, which is green already, and may be truststore's.
     vars(ssl).update(create_default_context=create_context, _create_default_https_context=create_context)

@@ -1,7 +1,9 @@
 import contextlib
 import io
+import os
 import sys
 
+os.environ.pop("PYTEST_CURRENT_TEST", None)  # with it, eventlet does not report the locks that it could not replace
 said = io.StringIO()
 with contextlib.redirect_stderr(said):
     from greenworker.green.patching import patch
