@@ -69,7 +69,8 @@ def periodic_tasks(app: CeleryClient) -> list[PeriodicTask]:
 def _warn_of_django_entries() -> None:
     logger.warning(
         "Periodic tasks in Django's database are not read: only django_celery_beat's own scheduler can do that. If you "
-        "have any, beat needs --scheduler django"
+        "have any, give beat the --scheduler that celery beat had. That is --scheduler django, unless the project has "
+        "a scheduler class of its own"
     )
 
 

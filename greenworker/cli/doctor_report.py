@@ -38,6 +38,7 @@ def print_gain(found: Deployment, tasks: Sequence[TaskSummary], write_command: s
     console = Console()
     waiting = [_describe_gain(task, task.per_core) for task in tasks if task.per_core]
     too_few = [task.name for task in tasks if task.ended < BUSY_RUNS]
+    unmeasured = [task.name for task in tasks if task.behavior == NOT_MEASURED]
     if found.lacks_cpu:
         console.print("A worker lacks CPU time, so its runs do not show what the tasks would gain from green threads.")
     elif waiting:
@@ -52,6 +53,10 @@ def print_gain(found: Deployment, tasks: Sequence[TaskSummary], write_command: s
         console.print(
             f"It is too early to say what {listing(too_few)} would gain from green threads. That takes {BUSY_RUNS} "
             "finished runs of a task."
+        )
+    elif unmeasured:
+        console.print(
+            f"The runs of {listing(unmeasured)} were not measured, so their gain from green threads is unknown."
         )
     elif tasks:
         console.print("No task would so far gain from more runs at once in green threads.")

@@ -33,7 +33,7 @@ from greenworker.settings.named import GREEN, split_host
 from greenworker.settings.table import ROW_BY_NAME, SettingRow
 
 WANTED_GAIN = 4  # times the present concurrency; if fewer runs fit on a core, the core would be the limit
-NO_CANDIDATE = "no task that may run green has been busy, and mostly waited for something other than a limit"
+NO_CANDIDATE = "no busy task that may run green is known to wait mostly, for something other than a limit"
 WORKERS_DIFFER = (
     "The workers differ, so one file cannot set their concurrency. To let a worker run more green tasks at once, "
     "set its concurrency to what your services take, and its children to its present -c"
@@ -108,7 +108,8 @@ def _cure(section: str, values: Mapping[str, object], seen: str) -> Proposal:
 def _share_sessions() -> Proposal:
     seen = (
         "A green run keeps its connection to Django's database while it waits, so the server's connections limit the "
-        "runs at once. If tasks return them between queries, a few serve all, and no run has to open a new one"
+        "runs at once. If tasks return them between queries, a few serve all, and no run has to open a new one. Runs "
+        "with an execute wrapper of your own still keep theirs, which the doctor reports after the restart"
     )
     vouching = f"With this line, you vouch {consent.SHARED_SESSIONS}"
     return Proposal("worker", {"share_database_connections": "yes"}, seen, vouching)

@@ -177,8 +177,9 @@ def _check_replies(app: App, survey: Survey, found: Deployment, timeout: float) 
         yield Finding(UNKNOWN, "workers", deployment.no_workers(app, survey, timeout))
     else:
         fix = (
-            "start a worker, or raise --timeout if the workers are busy. A worker that only answers "
-            "'greenworker inspect ping' is blocked by a task, which its log names"
+            "start a worker, or raise --timeout if the workers are busy. Give the doctor the workers' -A and -C, whose "
+            "settings may say how to reach them. A worker that only answers 'greenworker inspect ping' is blocked by a "
+            "task, which its log names"
         )
         yield Finding(PROBLEM, "workers", deployment.no_workers(app, survey, timeout), fix)
     if others := survey.nodes.keys() - found.facts.keys():
@@ -190,7 +191,7 @@ def _check_replies(app: App, survey: Survey, found: Deployment, timeout: float) 
 def _ask_backend(app: App, timeout: float) -> ServerHealth | Finding:
     """Return the backend's health, or a finding if there is nothing for the rules to check."""
     if not deployment.has_backend(app):
-        return Finding(OK, "backend", "Results are not stored, so there is no backend to check")
+        return Finding(OK, "backend", "These settings name no result backend, so none was checked")
     url = mask_url(str(app.settings.results.url))
     try:
         health = deployment.call_backend(lambda: _probe_backend(app), timeout)

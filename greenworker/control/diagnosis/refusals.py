@@ -131,15 +131,15 @@ def check_failing_hosts(found: Deployment) -> Iterator[Finding]:
     named = [f"{name} ({worst[name].failure}, {number:,} in a row)" for name, number in calls.most_common(MAX_HOSTS)]
     text = f"The last call to {'' if is_exact else 'at least '}{count:,} host(s) has failed, in {listing(callers)}"
     fix = (
-        "if all hosts fail alike, check this machine's network and resolver. Otherwise correct or remove their "
-        "addresses; greenworker inspect services has more"
+        "if all hosts fail alike, check this machine's network and resolver. Otherwise start those that are yours, and "
+        "correct or remove the addresses of the others; greenworker inspect services has more"
     )
     if all(host.failure == INTERRUPTED for host in worst.values()) and _wait_for_limits(found, callers):
         fix = LIMIT_THE_TASKS
     elif callers - {breaker.name for breaker in found.breakers}:
         fix += (
-            ". To pause only a failing host's tasks, give them a circuit breaker, such as "
-            "pause_after = 5 failures in 1m per host of argument url"
+            ". If a task raises these errors and has its host in an argument, a circuit breaker can pause only the "
+            "failing host's tasks, as in pause_after = 5 failures in 1m per host of argument url"
         )
     yield Finding(WARNING, "hosts", f"{text}: {', '.join(named)}", fix, "failing_hosts")
 

@@ -91,7 +91,7 @@ RULES = (
     Rule(workers.check_task_controls),
     # The workers' settings, and how their tasks have done since the start
     Rule(workers.check_files, has_facts, "files", "The open file limits suit the concurrency"),
-    Rule(workers.check_connections, has_facts, "connections", "No task has run out of connections lately"),
+    Rule(workers.check_connections, has_facts, "connections", "No task has lately failed for lack of a connection"),
     Rule(workers.check_drivers, has_facts, "drivers", "No driver that is known to block is loaded"),
     Rule(workers.check_integrations, has_facts, "integrations", "No worker reports an active integration"),
     Rule(workers.check_acks, has_facts, "acks", "All tasks are acknowledged after they have run"),

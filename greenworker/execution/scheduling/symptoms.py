@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from greenworker.base.host_failures import CERTAIN, INTERRUPTED, host_failure
 from greenworker.broker.limits.verdict import with_causes
+from greenworker.errors import Retry
 from greenworker.execution.calls.counts import Observed
 from greenworker.execution.outcome import Failed, Outcome, Retried, Succeeded, TimedOut
 from greenworker.execution.request import Request
@@ -90,8 +91,14 @@ def _own_symptom(outcome: Outcome, observed: Observed) -> Symptom | None:
     if isinstance(outcome, Retried) and _is_polling(outcome, observed):
         return None
     if isinstance(outcome, Failed | Retried | TimedOut):
-        return _sign_of(outcome.error) or Symptom(type(outcome.error).__name__)
+        return _sign_of(outcome.error) or Symptom(_kind_of(outcome.error))
     return swallowed_symptom(observed)
+
+
+def _kind_of(error: BaseException) -> str:
+    """A bare ``retry()`` in an ``except`` block says nothing by itself, so name the error that was being handled."""
+    reason = next((each for each in with_causes(error) if not isinstance(each, Retry)), error)
+    return type(reason).__name__
 
 
 def _is_polling(outcome: Retried, observed: Observed) -> bool:

@@ -105,7 +105,7 @@ def test_doctor_counts_the_pooled_connections(site: Site, request: pytest.Fixtur
         file.write("DATABASES['default'] = {'ENGINE': 'django.db.backends.postgresql', 'NAME': 'unused'}\n")
     with site.worker():
         report = run(site.folder, "doctor", "-b", json.loads(site.environ["OPTIONS"])["broker"], timeout=60).stdout
-    assert "No task has run out of connections" in report
+    assert "No task has lately failed for lack of a connection" in report
 
 
 @pytest.mark.full

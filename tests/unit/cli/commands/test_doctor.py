@@ -81,3 +81,10 @@ def test_a_store_that_is_down_is_a_problem(embedded, capsys, monkeypatch):
     assert findings() == []  # the embedded broker keeps the limits itself
     [finding] = findings("-b", "memory://")
     assert (finding["level"], finding["fix"]) == ("problem", "start it, or correct [cluster] store_url")
+
+
+def test_a_task_that_is_not_measured_is_not_said_to_gain_nothing(capsys):
+    found = with_facts({"tasks": {"task": {"runs": 500}}, "costs": {"task": {"runs": 500, "seconds": 1.0}}})
+    doctor_report.print_gain(found, summarize_tasks(found), None)
+    text = " ".join(capsys.readouterr().out.split())
+    assert text == "The runs of task were not measured, so their gain from green threads is unknown."

@@ -10,9 +10,10 @@ import pytest
 
 from greenworker.base.host_failures import INTERRUPTED
 from greenworker.base.observations import CallEnded, CallStarted
+from greenworker.errors import Retry
 from greenworker.execution.calls.callers import Caller
 from greenworker.execution.calls.counts import CallCounts, Observed
-from greenworker.execution.outcome import Failed
+from greenworker.execution.outcome import Failed, Retried
 from greenworker.execution.scheduling.symptoms import BAD_HOST, symptom_of
 from greenworker.integrations.calls.observer import failure_in
 
@@ -27,6 +28,12 @@ ERRORS = {
 @pytest.mark.parametrize("client", ERRORS)
 def test_the_error_of_a_shared_client_is_a_sign(client):
     assert symptom_of(SimpleNamespace(run=None), Failed(RuntimeError(ERRORS[client]), "")).is_sign
+
+
+def test_a_retry_without_a_reason_is_named_after_the_error_that_was_being_handled():
+    retry = Retry("in 5 s")
+    retry.__context__ = KeyError("sender")
+    assert symptom_of(SimpleNamespace(run=None, child=None), Retried(retry, "")).kind == "KeyError"
 
 
 def request_after(*observations):
