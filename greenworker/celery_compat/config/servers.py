@@ -164,7 +164,7 @@ def _urls(celery: Any) -> Iterator[str]:
 def _full_url(connection: Any) -> str:
     """Return the URL of a kombu connection. kombu writes an IPv6 address percent-encoded instead of in brackets."""
     url, host = str(connection.as_uri(include_password=True)), connection.hostname or ""
-    provider = connection.credential_provider
+    provider = getattr(connection, "credential_provider", None)  # kombu 5.6.0 does not have it
     if isinstance(provider, str):
         url = f"{url}{'&' if '?' in url else '?'}credential_provider={provider}"
     if ":" not in host:
