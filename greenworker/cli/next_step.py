@@ -33,7 +33,7 @@ from greenworker.settings.named import GREEN, split_host
 from greenworker.settings.table import ROW_BY_NAME, SettingRow
 
 WANTED_GAIN = 4  # times the present concurrency; if fewer runs fit on a core, the core would be the limit
-NO_CANDIDATE = "no busy task that may run green is known to wait mostly, for something other than a limit"
+NO_CANDIDATE = "no busy task that may run green is known to mostly wait for something other than a limit"
 WORKERS_DIFFER = (
     "The workers differ, so one file cannot set their concurrency. To let a worker run more green tasks at once, "
     "set its concurrency to what your services take, and its children to its present -c"
