@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from greenworker.protocol.timestamps import add_timestamp
     from greenworker.schedules import crontab
 
-__version__ = "0.12.0"
+__version__ = "0.13.0"
 
 __all__ = [
     "App",
