@@ -36,6 +36,7 @@ After=sysinit.target dbus.socket {units}
 [Service]
 Type=oneshot
 ExecStart=/bin/bash /script
+ExecStopPost=/bin/sh -c 'printenv SERVICE_RESULT >/script.result'
 ExecStopPost=/bin/systemctl exit 0
 StandardOutput=file:/script.output
 StandardError=file:/script.output
@@ -179,6 +180,8 @@ class Container:
         printed = self.read("/script.output")
         if code != 0 or "Exiting container" not in console.read_text(errors="replace"):
             raise AssertionError(f"exit code {code}\n{printed}\n{console.read_text(errors='replace')[-4_000:]}")
+        if self.read("/script.result").strip() == "timeout":
+            raise AssertionError(f"the script was stopped after {timeout:g} s: split it, or find what hangs\n{printed}")
         return printed
 
 

@@ -12,6 +12,10 @@ says() { journalctl -u "$1" -o cat --no-pager | grep -q -- "$2"; }
 consumes() { [[ $(state "$1" StatusText) = [0-9]* ]]; }
 reads() { as "$1" cat "$2" >/dev/null 2>&1 && echo yes || echo no; }
 start_redis() { redis-server --port 7391 --save '' --daemonize yes >/dev/null; }
+# For the samples in /projects: give one to alice, send a task from it as a user, and write its INI file.
+project() { cp -r /projects/$1 /srv/$2 && chown -R alice: /srv/$2 && cd /srv/$2; }
+web() { as "$1" $venv/bin/python proj.py "${@:2}" 2>&1 | tail -n 1; }
+redis_ini() { printf '[broker]\nurl = redis://127.0.0.1:7391/%s\n[results]\nurl = redis://127.0.0.1:7391/%s\n' $1 $1; }
 finish() {
     echo "--- journal"
     cat /transcript

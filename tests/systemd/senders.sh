@@ -1,9 +1,6 @@
 . /helpers.sh
 install() { shown greenworker service install "$@"; }
-web() { as "$1" $venv/bin/python proj.py "${@:2}" 2>&1 | tail -n 1; }
 view() { shown as "$1" $venv/bin/python manage.py shell -c 'from shop.tasks import view; view()' >/dev/null; tail -n 1 /last; }
-project() { cp -r /projects/$1 /srv/$2 && chown -R alice: /srv/$2 && cd /srv/$2; }
-redis_ini() { printf '[broker]\nurl = redis://127.0.0.1:7391/%s\n[results]\nurl = redis://127.0.0.1:7391/%s\n' $1 $1; }
 
 useradd --create-home alice
 start_redis
@@ -57,18 +54,3 @@ redis_ini 6 >site.ini
 echo 'TASKS["default"]["OPTIONS"] = {"config": "/srv/site/site.ini"}' >>mysite/settings.py
 echo "the file in OPTIONS: $(install site) $(view www-data)"
 systemctl stop greenworker@site
-
-# Services that 0.11.0 has installed, with tasks that wait on their embedded brokers
-packages=$(echo $venv/lib/python3*/site-packages)
-use() { rm -r $packages/greenworker && cp -r /versions/$1/greenworker $packages; }
-use old
-project own before
-redis_ini 5 >proj.ini
-echo "previous release: $(install before -A proj)"
-systemctl stop greenworker@before
-waiting=$(greenworker call -C before add 2 3 | tail -n 1)
-use new
-systemctl start greenworker@before && until_ consumes greenworker@before
-echo "installed again: $(install before) $(said 'before/broker.db.*--worker-base-config /srv/before/proj.ini')"
-echo "its waiting task: $(shown greenworker task -C before $waiting) $(said SUCCESS)"
-echo "with that advice: $(install before --worker-base-config /srv/before/proj.ini) $(web alice)"

@@ -18,10 +18,7 @@ HERE = Path(__file__).parent
 def output(tmp_path_factory: pytest.TempPathFactory) -> str:
     if missing():
         return ""
-    folder = tmp_path_factory.mktemp("systemd")
-    with Container(folder / "container") as container:
-        container.copy(released("0.11.0", folder) / "greenworker", "/versions/old/greenworker")
-        container.copy(REPOSITORY / "greenworker", "/versions/new/greenworker")
+    with Container(tmp_path_factory.mktemp("systemd")) as container:
         return container.run_with_projects(HERE / "senders.sh")
 
 
@@ -88,7 +85,15 @@ def test_the_installation_says_how_to_run_the_tasks_that_were_sent_before(told: 
     assert told["a task from before"] == "has run"
 
 
-def test_an_upgrade_keeps_the_broker_and_its_tasks(told: dict[str, str]) -> None:
+def test_an_upgrade_keeps_the_broker_and_its_tasks(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    skip_or_fail(request, missing())
+    with Container(tmp_path / "container") as container:
+        container.copy(released("0.11.0", tmp_path) / "greenworker", "/versions/old/greenworker")
+        container.copy(REPOSITORY / "greenworker", "/versions/new/greenworker")
+        output = container.run_with_projects(HERE / "old_service.sh")
+    print(output)
+    told = labelled(output)
+
     assert told["previous release"] == "0"
     assert told["installed again"] == "69 said"
     assert told["its waiting task"] == "0 said"
