@@ -48,6 +48,9 @@ def steady(
         tally = stand.tally
         worker.expect("a delivery to succeed", lambda: tally.ended > 0)
         time.sleep(warmup)
+        # After those seconds, a slow machine is still opening connections. Others have made more deliveries by then.
+        least = int(contender.slots * warmup)
+        worker.expect(f"{least} deliveries to succeed", lambda: tally.ended >= least, OPEN_TIMEOUT)
         before, failed_before = Sample.take(worker, tally), len(tally.noted)
         own_cpu = time.process_time()
         time.sleep(MEASURED_SECONDS)

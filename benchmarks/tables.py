@@ -7,6 +7,7 @@ from statistics import median
 from textwrap import shorten
 
 from rich.console import Console
+from rich.markup import escape
 from rich.table import Table
 
 from benchmarks.cells import CELLS, Goal, Medians
@@ -59,7 +60,7 @@ def show(name: str, measured: Measured, console: Console) -> None:
     for column in heading:
         table.add_column(column, justify="right" if column else "left", no_wrap=True)
     for row in body:
-        table.add_row(*row)
+        table.add_row(*map(escape, row))  # a name may have brackets, as in [host *]
     console.print(f"\n[bold]{name}[/]: {CELLS[name].title}", highlight=False)
     console.print(table)
     for goal, value in goals(name, measured):
