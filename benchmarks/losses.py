@@ -42,7 +42,12 @@ LOSSES = {
         {EIGHT_CHILDREN: "with `--processes 8 -c 8`"},
         {"celery (-c 8)": "at `-c 8`"},
     ),
-    "child-noop": Loss("An empty task in a child process", CPU, {CHILDREN_4: "at `-c 4`"}, {PREFORK_4: "at `-c 4`"}),
+    "child-noop": Loss(
+        "An empty task in a child process, where the two are about level",
+        CPU,
+        {CHILDREN_4: "at `-c 4`"},
+        {PREFORK_4: "at `-c 4`"},
+    ),
     "workflows-4": Loss(
         "A workflow of 100 SQLAlchemy queries in threads. greenworker guards each connection that a task takes",
         CPU,
