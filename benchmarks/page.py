@@ -63,6 +63,7 @@ Celery. So each section names the flags with which greenworker ran.
 
 - Figures are medians of at least {least} rounds, in each of which all contenders run in turn.
 - The rounds of a CPU-bound row often differ by a quarter, and sometimes by a factor of three.
+- The machine is virtual, and its speed changes: on some days, all contenders take two to three times as long.
 - CPU time and memory (PSS) are those of all the worker's processes. The broker has a separate core, except where
   a worker has several processes or a Django project.
 - Rows that measure memory, or that leave the CPUs mostly idle, were measured several at a time.
