@@ -48,7 +48,7 @@ def steady(
         tally = stand.tally
         worker.expect("a delivery to succeed", lambda: tally.ended > 0)
         time.sleep(warmup)
-        # After those seconds, a slow machine is still opening connections. Others have made more deliveries by then.
+        # A slow machine is still opening connections after those seconds, so count the deliveries too.
         least = int(contender.slots * warmup)
         worker.expect(f"{least} deliveries to succeed", lambda: tally.ended >= least, OPEN_TIMEOUT)
         before, failed_before = Sample.take(worker, tally), len(tally.noted)

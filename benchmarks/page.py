@@ -92,7 +92,7 @@ to keep its core busy.
 
 The rate counts the successful deliveries in {measured:g} s of a backlog, after the same warm-up for all workers. With
 a `Session`, Celery and Dramatiq get {session_warmup:g} s instead, because they load the CA certificates for each new
-connection. On a slow machine, the warm-up goes on until each slot has made one delivery for each of those seconds.
+connection. On a slow machine, the warm-up goes on until the deliveries number `-c` times its seconds.
 """
 HEALTHY_HOSTS = """\
 In `scripts/bench fan-out`, all hosts are healthy. The `httpx.Client` may open and keep `-c` connections,
