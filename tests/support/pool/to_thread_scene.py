@@ -62,9 +62,11 @@ def main(pool: str) -> None:
         for each in started, submitted, results:
             each.clear()
         loops = [threading.Thread(target=lambda: results.append(asyncio.run(call_many()))) for _ in range(LOOPS)]
-        for loop in loops:
+        for count, loop in enumerate(loops, start=1):
             loop.start()
-        wait_until(lambda: len(submitted) == LOOPS and len(started) >= THREADS, what="all threads busy")
+            # On a busy machine, the next loop would get a turn and take some of the shared threads.
+            wait_until(lambda count=count: len(submitted) == count, what="the loop has submitted its calls")
+        wait_until(lambda: len(started) >= THREADS, what="all threads busy")
         asyncio.run(give_up())
         assert len(started) == THREADS, len(started)
         gate.release()
