@@ -179,6 +179,7 @@ class AmqpConnection(pyamqp.Connection):
         self._flow_channel: int | None = None  # the channel on which ``round_trip`` waits for its reply
         self._data = b""
         self._at = 0  # offset of the first unhandled byte in _data
+        self._received_at = 0.0  # when the last chunk was read (monotonic)
         self._heartbeat_at = 0.0  # when keep_alive sends the next heartbeat (monotonic)
         self._decrypted: Callable[[], int] | None = None  # TLS only: returns the number of decrypted, unread bytes
         if IS_LINUX:
@@ -330,18 +331,21 @@ class AmqpConnection(pyamqp.Connection):
             return
         started_at = time.monotonic()
         try:
-            self._read_method(self.reply_timeout, max_silence=2 * (self.heartbeat or math.inf))
+            self._read_method(self.reply_timeout, heartbeat=self.heartbeat or math.inf)
         except TimeoutError:
             self.collect()
             waited = time.monotonic() - started_at
             raise RecoverableConnectionError(f"no answer from the broker within {waited:.3g} s") from None
 
-    def _read_method(self, timeout: float, max_silence: float = math.inf) -> None:
+    def _read_method(self, timeout: float, heartbeat: float = math.inf) -> None:
         """Read until a method has been handled. Unlike in py-amqp, heartbeats do not extend the timeout."""
         deadline = time.monotonic() + timeout
         is_handled = False
         while not is_handled:
-            left = max(0.0, deadline - time.monotonic())
+            now = time.monotonic()
+            left = max(0.0, deadline - now)
+            # The silence before the request counts too, but the broker always gets half a heartbeat to answer.
+            max_silence = max(self._received_at + 2 * heartbeat - now, heartbeat / 2)
             try:
                 is_handled = self.blocking_read(min(left, max_silence))
             except TimeoutError:
@@ -430,6 +434,7 @@ class AmqpConnection(pyamqp.Connection):
         else:
             self._data = chunk
         self._at = 0
+        self._received_at = time.monotonic()
         self.bytes_recv += 1  # shows py-amqp that the broker is alive, even during a large body
 
     def _handle_buffered(self) -> bool:

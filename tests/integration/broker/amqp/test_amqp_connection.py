@@ -74,7 +74,7 @@ def test_failover_uses_first_reachable_broker(pool: str, rabbitmq: RabbitMQ, rab
 
 
 @in_full_each_pool
-@pytest.mark.parametrize("state", ["idle", "awaiting a reply"])
+@pytest.mark.parametrize("state", ["idle", "awaiting a reply", pytest.param("asking late", marks=pytest.mark.full)])
 def test_heartbeats_keep_idle_connection_alive_and_detect_frozen_one(pool: str, state: str, rabbitmq: RabbitMQ) -> None:
     """The proxy freezes when the process asks for it on stdout. Until then the connection must stay up."""
     import subprocess
