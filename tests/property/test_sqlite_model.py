@@ -109,8 +109,8 @@ class EmbeddedBroker(RuleBasedStateMachine):
         source = self.consumers[who].source
         with self.store.transaction() as tx:
             tx.execute("UPDATE sessions SET lease_until = 0 WHERE id = ?", (source._maintenance.session.id,))
-            release_dead_sessions(tx)
-            release_dead_sessions(tx)
+            release_dead_sessions(tx, 60.0)
+            release_dead_sessions(tx, 60.0)
         source._maintenance.session.renew_at = 0.0
         for body, delivery in self.hands[who].items():
             self.waiting[body] = self.priorities[body]

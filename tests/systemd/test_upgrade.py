@@ -54,5 +54,5 @@ def test_each_task_runs_once_across_an_upgrade_and_a_rollback(request: pytest.Fi
     assert "never" not in told
     assert told["upgrade"] == told["rollback"] == "0 0 0"
     assert told["the new unit"] == told["the sender"] == "0"
-    assert told["restarts by systemd"] == told["tracebacks"] == "0"
+    assert told["restarts by systemd"] == told["tracebacks"] == told["taken for dead"] == "0"
     assert list(map(int, told["runs"].split())) == list(range(int(told["sent"])))

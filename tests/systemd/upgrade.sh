@@ -45,6 +45,8 @@ echo "upgrade: $(switch old new)"
 install_unit new
 systemctl restart $unit && wait_for_runs new && systemctl reload $unit && wait_for_runs new
 echo "the new unit: $?"
+# The service reads the host's boot id, and this shell the container's. The doctor of 0.12.0 takes it for dead then.
+umount /proc/sys/kernel/random/boot_id
 echo "rollback: $(switch new old)"
 
 touch /enough
@@ -55,4 +57,5 @@ until_ has_run "" "$(cat /sent)"
 echo "restarts by systemd: $(journalctl -u $unit -o cat | grep -c 'Scheduled restart')"
 systemctl stop $unit
 echo "tracebacks: $(journalctl -u $unit -o cat | grep -c Traceback)"
+echo "taken for dead: $(journalctl -u $unit -o cat | cat - /transcript | grep -c 'dead consumer')"
 echo "runs: $(cut -d ' ' -f 2 $runs | sort -n | xargs)"

@@ -145,11 +145,13 @@ class SqliteBeatStore:
             self._opened = store, open_notifier(store)
         return self._opened
 
-    @staticmethod
-    def _lease(rows: Sequence[tuple[str, str, float]]) -> tuple[str, float]:
+    def _lease(self, rows: Sequence[tuple[str, str, float]]) -> tuple[str, float]:
         """Return the lease's holder ("" if none) and its remaining seconds."""
         for node, boot, lease_until in rows:
-            return node, lease_until - time.monotonic() if boot == boot_id() else 0.0
+            remaining = lease_until - time.monotonic()
+            # Another boot id alone proves nothing: see maintenance.py.
+            is_from_earlier_boot = boot != boot_id() and remaining > self._options.lease_timeout
+            return node, 0.0 if is_from_earlier_boot else remaining
         return "", 0.0
 
     def _is_leader(self, tx: Transaction) -> bool:

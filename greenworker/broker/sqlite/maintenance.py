@@ -7,7 +7,9 @@ A session is to the queue file what a connection is to RabbitMQ: a consumer's le
 When the session ends, or is not renewed within ``lease_timeout``, they become ready again.
 
 Leases use CLOCK_MONOTONIC, which all processes on the machine share and which does not jump with the wall clock. It
-restarts at each boot, so a session also stores the boot id.
+restarts at each boot, so a session also stores the boot id. But running processes can disagree about that id: in a
+system container, a service with systemd's sandbox reads the host's, and a shell reads the container's. So a session
+with another id is from an earlier boot only if it also has more time left than a lease lasts.
 """
 
 from __future__ import annotations
@@ -29,6 +31,8 @@ logger = logging.getLogger(__name__)
 
 ALIVE_TIMEOUT = 0.5  # seconds that keep_alive waits for the write lock
 MAINTENANCE_INTERVAL = 1.0  # seconds; also the longest delay that a lost wakeup causes
+# The parameters are the monotonic time, the boot id, and the seconds that a lease lasts.
+_DEAD_SESSIONS = "SELECT id FROM sessions WHERE lease_until < ?1 OR (boot <> ?2 AND lease_until > ?1 + ?3)"
 
 
 class Maintenance:
@@ -41,6 +45,7 @@ class Maintenance:
         """
         directory = wakeup_directory(store.path)
         self._store = store
+        self._lease_timeout = lease_timeout
         self._redeclare = redeclare
         # A short lease means that dead consumers should be detected quickly.
         self._interval = min(MAINTENANCE_INTERVAL, lease_timeout / 4)
@@ -112,7 +117,7 @@ class Maintenance:
             if deleted:
                 logger.warning("Recreating consumed queues that were deleted: %s", ", ".join(deleted))
                 self._redeclare(deleted)
-        if has_dead_sessions(self._store):
+        if has_dead_sessions(self._store, self._lease_timeout):
             self._release_dead()
         if self._store.has_expired():
             self._store.expire()
@@ -127,7 +132,7 @@ class Maintenance:
 
     def _release_dead(self) -> None:
         with self._store.transaction() as tx:
-            released = release_dead_sessions(tx)
+            released = release_dead_sessions(tx, self._lease_timeout)
         self._next_at = 0.0  # there may be another chunk
         if released:
             logger.warning("Requeued %d message(s) of a dead consumer", released)
@@ -200,18 +205,14 @@ class SqliteSession:
         return time.monotonic() + self._lease_timeout / 3
 
 
-def has_dead_sessions(store: QueueStore) -> bool:
+def has_dead_sessions(store: QueueStore, lease_timeout: float) -> bool:
     """Return whether ``release_dead_sessions`` has work. This is one cheap read."""
-    return bool(
-        store.read("SELECT 1 FROM sessions WHERE boot <> ? OR lease_until < ? LIMIT 1", (boot_id(), time.monotonic()))
-    )
+    return bool(store.read(f"{_DEAD_SESSIONS} LIMIT 1", (time.monotonic(), boot_id(), lease_timeout)))
 
 
-def release_dead_sessions(tx: Transaction) -> int:
+def release_dead_sessions(tx: Transaction, lease_timeout: float) -> int:
     """Requeue about CHUNK messages of dead consumers, and return their number."""
-    dead = tx.execute(
-        "SELECT id FROM sessions WHERE boot <> ? OR lease_until < ?", (boot_id(), time.monotonic())
-    ).fetchall()
+    dead = tx.execute(_DEAD_SESSIONS, (time.monotonic(), boot_id(), lease_timeout)).fetchall()
     released = 0
     for (session,) in dead:
         # End the lease for good before releasing some of its messages: its process may only have been suspended, and

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -101,6 +103,20 @@ def test_unroutable_tick_raises_and_records_no_progress(make_store: MakeStore, u
     assert store.progress() == {"x": before, "y": before}
     assert store.send([Tick("x", after, [good])])
     assert take_ids(url) == ["2"]
+
+
+@pytest.mark.parametrize(("extra_seconds", "takes_over"), [(0, False), (1_000_000, True)], ids=["running", "rebooted"])
+def test_embedded_lease_with_another_boot_id(tmp_path: Path, extra_seconds: int, takes_over: bool) -> None:
+    """In a system container, a service with systemd's sandbox and a command in a shell read different ids."""
+    path = tmp_path / "broker.db"
+    driver = make_driver([f"sqlite:///{path}"], ConnectionOptions())
+    options = BeatOptions("shop", lease_timeout=600.0, create=True)
+    with closing(driver.beat_store(PublisherOptions(), options)) as leader:
+        assert leader.lead()
+        with closing(sqlite3.connect(path)) as db, db:
+            db.execute("UPDATE beat_leases SET boot = 'another', lease_until = lease_until + ?", (extra_seconds,))
+        with closing(driver.beat_store(PublisherOptions(), options)) as other:
+            assert other.lead() is takes_over
 
 
 def test_rabbitmq_returns_unroutable_message_and_keeps_others(rabbitmq_url: str) -> None:

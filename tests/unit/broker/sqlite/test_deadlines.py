@@ -90,9 +90,9 @@ def test_ack_after_lease_expiry_succeeds_if_not_yet_redelivered(path: Path) -> N
     publish(path, outgoing())
     (delivery,) = stuck.take(1)
     store = QueueStore(path)
-    wait_until(lambda: has_dead_sessions(store), 10.0, "its lease has run out")
+    wait_until(lambda: has_dead_sessions(store, 60.0), 10.0, "its lease has run out")
     with store.transaction() as tx:
-        assert release_dead_sessions(tx) == 1
+        assert release_dead_sessions(tx, 60.0) == 1
     delivery.ack()
     stuck.source.flush()
     assert count(path) == 0
@@ -128,6 +128,22 @@ def test_sessions_from_previous_boot_expire_immediately(path: Path) -> None:
     consumer.close()
 
 
+def test_running_consumer_that_reads_another_boot_id_keeps_its_messages(path: Path) -> None:
+    """In a system container, a service with systemd's sandbox and a command in a shell read different ids."""
+    service = Consumer(path)
+    publish(path, outgoing("running"))
+    service.take(1)
+    with sqlite3.connect(path) as db:
+        db.execute("UPDATE sessions SET boot = 'the host''s'")
+    db.close()
+    other = Consumer(path)
+    publish(path, outgoing("next"))
+    assert [delivery.envelope.body for delivery in other.take(1)] == ["next"]
+    assert count(path, "owner IS NULL") == 0
+    other.close()
+    service.close()
+
+
 def test_renewing_released_session_starts_new_one(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = 1_000.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
@@ -141,12 +157,12 @@ def test_renewing_released_session_starts_new_one(path: Path, monkeypatch: pytes
         assert session.renew(tx)
     assert session.id == first
     now += 61
-    assert has_dead_sessions(store)
+    assert has_dead_sessions(store, 60.0)
     with store.transaction() as tx:
-        release_dead_sessions(tx)
+        release_dead_sessions(tx, 60.0)
         assert not session.renew(tx)
     assert session.id != first
-    assert not has_dead_sessions(store)
+    assert not has_dead_sessions(store, 60.0)
     store.close()
 
 
