@@ -194,6 +194,8 @@ class FastTracer:
                     state=final_state,
                 )
             request.on_fast_path = False
+            # A copy of the context may keep the request for ever. It must not keep the greenlet and its thread-locals.
+            request.stack_owner = None
 
     def _store(self, request: CeleryRequest, value: Any, stores: bool) -> None:
         """Store and count the result now if signal receivers may read it. Otherwise the settler batches that."""

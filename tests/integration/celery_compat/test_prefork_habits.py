@@ -33,6 +33,7 @@ HABITS: list[tuple[Any, ...]] = [
     ("unremoved_session", "local"),
     ("unremoved_session", "ident"),
     ("local_session",),
+    ("local_session_and_kept_context",),
     ("nested_sessions", 3),
     ("full_async_pool", 1),
     ("full_async_pool", 2),

@@ -6,7 +6,7 @@ import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 
 import asyncpg
 import httpx
@@ -46,6 +46,7 @@ scoped = {
     "ident": scoped_session(sessionmaker(engine), threading.get_ident),  # its sessions never become garbage
 }
 local = threading.local()
+contexts = []
 runs = ContextVar("runs")
 runs.set(0)
 
@@ -109,6 +110,12 @@ def local_session(number):
     if not hasattr(local, "session"):
         local.session = Session(engine)
     return local.session.scalar(QUERY, {"number": number})
+
+
+@app.task(name="local_session_and_kept_context")
+def local_session_and_kept_context(number):
+    contexts.append(copy_context())  # as asyncio does for each connection of a global client
+    return local_session(number)
 
 
 @app.task(name="nested_sessions")
