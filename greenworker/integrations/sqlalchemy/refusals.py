@@ -173,7 +173,10 @@ class RefusalGuard:
         if not is_server_full(error):
             return False
         times = self._times
-        if times.since(REFUSAL, server) > RELEASE_TIMEOUT:  # only once, or each task of a backlog would wait in turn
+        # Only the first refusal of a series begins the wait, or each task of a backlog would wait in turn.
+        has_paused = times.since(REFUSAL, server) > RELEASE_TIMEOUT
+        was_served_since = times.since(USED_GREEN, server) < times.since(FIRST_REFUSAL, server)
+        if has_paused or was_served_since:
             times.mark(FIRST_REFUSAL, server)
         times.mark(REFUSAL, server)
         times.mark(SHORTAGE, server)
