@@ -235,6 +235,8 @@ def test_giving_up_outlasts_a_kill_and_binds_an_older_worker(tmp_path, request):
         scene.down("acme").touch()
         scene.send_each(DELIVER, [("acme", event) for event in range(2)])
         worker.wait_for_line("for acme is open")
+        # The breaker opens before the ack. A kill between the two would bring event 1 back, out of order.
+        wait_until(lambda: scene.held() == 0, what="both events are acked", state=scene.log)
         worker.kill()
         before = scene.ended("acme", 2)[-1]["at"]
 
@@ -242,9 +244,11 @@ def test_giving_up_outlasts_a_kill_and_binds_an_older_worker(tmp_path, request):
         scene.send_each(DELIVER, [("acme", event) for event in range(2, 30)])
         wait_until(lambda: signals(scene, "acme"), 60.0, state=scene.log)
         assert signals(scene, "acme")[0]["failing_since"] < before
+        tried = len(scene.starts("acme"))
+        # A stop would return the events that are not in the side queue yet to the main queue.
+        wait_parked(scene, "acme", 30 - tried)
         assert worker.stop() == 0
         assert [each.demand for each in survey(scene.client, ["celery"]).queues] == [0]
-        tried = len(scene.starts("acme"))
 
         scene.down("acme").unlink()
         path = os.pathsep.join(map(str, (released(RELEASES[-1], tmp_path), REPOSITORY)))
@@ -260,5 +264,5 @@ def test_giving_up_outlasts_a_kill_and_binds_an_older_worker(tmp_path, request):
         (report,) = scene.survey().breakers
         scene.client.control.close_breaker(DELIVER, key="acme")
         wait_until(lambda: len(delivered(scene, "acme")) == report.waiting, 15.0, state=scene.log)
-        assert delivered(scene, "acme") == list(range(31 - report.waiting, 31))
+        assert delivered(scene, "acme") == list(range(tried, 31))
         assert len(signals(scene, "acme")) == 1
