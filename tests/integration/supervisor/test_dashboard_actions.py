@@ -245,9 +245,10 @@ def test_revoking_a_shortened_id_says_that_it_matches_nothing(scene, command):
 
 
 def test_a_pause_is_stored_for_a_worker_that_is_down(scene, browser, command):
+    # The task comes first: after the resume, the dashboard keeps this unknown queue only if it has seen a task in it.
+    (task_id,) = scene.send("green.early", 1, queue="night")
     code, _, errors = command("control", "pause", "night")
     assert code == 0 and "No running worker consumes queue night. The pause is stored" in errors
-    (task_id,) = scene.send("green.early", 1, queue="night")
     click(browser, "Resume night", timeout=60.0)
     wait_for_text(browser, "said", "No running worker consumes queue night. The resume is stored")
     click(browser, "Pause night", timeout=60.0)
