@@ -189,7 +189,7 @@ class Deployment:
 
     @property
     def unstarved(self) -> dict[str, NodeVitals]:
-        """The nodes whose timeouts and slow runs mean something. ``check_cpu`` reports the others."""
+        """The nodes whose slow runs mean something. ``check_cpu`` reports the others."""
         return {name: node for name, node in self.vitals.items() if not node.is_starved}
 
 

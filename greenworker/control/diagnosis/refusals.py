@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
-from greenworker.base.host_failures import INTERRUPTED
+from greenworker.base.host_failures import CLOSED, INTERRUPTED
 from greenworker.control.diagnosis.model import (
     MAX_NAMES,
     MIN_BURSTS,
@@ -20,12 +20,14 @@ from greenworker.control.diagnosis.model import (
     max_running,
     section_for,
 )
-from greenworker.control.diagnosis.vitals import Refusals
+from greenworker.control.diagnosis.vitals import FailingHosts, NodeVitals, Refusals
 
 HEADROOM = 0.8  # of what the service has accepted
 MAX_HOSTS = 5  # that a finding names
 MIN_FAILURES = 5  # calls in a row to one host, or hosts
 MAX_TASKS = 5  # for which a section is printed
+# A worker that lacks CPU time causes these failures itself, by being slow to send a request or to read the answer.
+FROM_SLOWNESS = frozenset({"timeout", "HTTP 408", INTERRUPTED, CLOSED})
 RETRY = "have the task retry a refused call"
 WITHIN = "stay within what the service has accepted"
 OCCASIONAL = "Most calls are accepted, so look for one broken customer first. If the load is to blame, try"
@@ -48,6 +50,22 @@ class Hosts(NamedTuple):
     def are_customers(self) -> bool:
         """Whether only some runs call each, so that a limit or a breaker for the whole task would hit all others."""
         return len(self.names) > 1 or all(report.is_one_of_many for report in self.reports)
+
+
+def _blamed_refusals(node: NodeVitals, by_host: Mapping[str, Refusals]) -> Mapping[str, Refusals]:
+    """Leave out the refusals that the node's lack of CPU time explains. ``check_cpu`` reports that."""
+    if not node.is_starved:
+        return by_host
+    return {host: report for host, report in by_host.items() if report.refusal not in FROM_SLOWNESS}
+
+
+def _blamed_failures(node: NodeVitals) -> FailingHosts:
+    """Like ``_blamed_refusals``, for the hosts whose last call has failed."""
+    if not node.is_starved:
+        return node.failing_hosts
+    worst = {name: host for name, host in node.failing_hosts.worst.items() if host.failure not in FROM_SLOWNESS}
+    # The node describes only the worst, so there is no telling how the others have failed.
+    return FailingHosts(count=len(worst), is_complete=False, worst=worst)
 
 
 def _group_hosts(nodes: Iterable[Mapping[str, Refusals]]) -> Iterator[Hosts]:
@@ -74,7 +92,7 @@ def _group_hosts(nodes: Iterable[Mapping[str, Refusals]]) -> Iterator[Hosts]:
 
 def check_outages(found: Deployment) -> Iterator[Finding]:
     protected = {breaker.name for breaker in found.breakers}
-    for hosts in _group_hosts(node.outages for node in found.unstarved.values()):
+    for hosts in _group_hosts(_blamed_refusals(node, node.outages) for node in found.vitals.values()):
         if tasks := sorted({task for report in hosts.reports for task in report.tasks} - protected):
             calls = sum(report.calls for report in hosts.reports)
             refusals = listing(report.refusal for report in hosts.reports)
@@ -114,7 +132,7 @@ def _with_store(found: Deployment, sections: str) -> str:
 
 def check_failing_hosts(found: Deployment) -> Iterator[Finding]:
     """Report all hosts whose last call has failed in one finding, because a crawler has hundreds."""
-    reports = [node.failing_hosts for node in found.unstarved.values()]
+    reports = [_blamed_failures(node) for node in found.vitals.values()]
     worst = {name: host for report in reports for name, host in report.worst.items()}
     calls: Counter[str] = Counter()
     for report in reports:
@@ -151,7 +169,7 @@ def _wait_for_limits(found: Deployment, tasks: Set[str]) -> bool:
 
 
 def check_refusals(found: Deployment) -> Iterator[Finding]:
-    for hosts in _group_hosts(node.swallowed for node in found.unstarved.values()):
+    for hosts in _group_hosts(_blamed_refusals(node, node.swallowed) for node in found.vitals.values()):
         runs: Counter[str] = Counter()
         for report in hosts.reports:
             runs.update(report.runs)
@@ -181,7 +199,7 @@ def check_refusals(found: Deployment) -> Iterator[Finding]:
 
 def tasks_with_host_cure(found: Deployment) -> set[str]:
     """Return the task names that call a host for which ``check_refusals`` proposes a section."""
-    groups = _group_hosts(node.swallowed for node in found.unstarved.values())
+    groups = _group_hosts(_blamed_refusals(node, node.swallowed) for node in found.vitals.values())
     reports = (report for hosts in groups if _limit_advice(found, hosts)[1] for report in hosts.reports)
     return {task for report in reports for task in (*report.tasks, *report.runs)}
 

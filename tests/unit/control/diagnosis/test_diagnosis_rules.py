@@ -155,12 +155,14 @@ def test_a_worker_without_cpu_time_is_told_so_and_nothing_else_is_blamed():
     fields = {
         "holds": [{"task": "a", "default": "slots", "running": 2, "backlog": 8, "per_core": 50}],
         "outages": {"api:443": {"tasks": ["a"], "calls": 30, "refusal": "timeout"}},
+        "swallowed": {"api:443": {"runs": {"a": 30}, "refusal": "timeout"}},
     }
     assert kinds(deployment(node({"a": hung()}, growing, **fields), depth=32_000)) == [
         "stuck",
         "held",
         "growing",
         "service_down",
+        "refused_calls",
     ]
     starved, backlog = check_deployment(deployment(node({"a": hung()}, growing, cpu_wait=0.9, **fields), depth=32_000))
     assert starved.text.startswith("n0 lacks CPU time: it has waited for a core for 90% of the last minute")
@@ -169,6 +171,35 @@ def test_a_worker_without_cpu_time_is_told_so_and_nothing_else_is_blamed():
 
 
 # --- hosts
+
+
+def failing_with(failure, name="api:443"):
+    return {name: {"calls": 30, "failure": failure, "tasks": ["a"]}}
+
+
+@pytest.mark.parametrize(
+    ("fields", "kind"),
+    [
+        ({"outages": {"api:443": {"tasks": ["a"], "calls": 30, "refusal": "connection refused"}}}, "service_down"),
+        ({"swallowed": {"api:443": {"runs": {"a": 30}, "refusal": "HTTP 429"}}}, "refused_calls"),
+        ({"failing_hosts": {"count": 1, "worst": failing_with("bad certificate")}}, "failing_hosts"),
+    ],
+)
+def test_a_lack_of_cpu_time_does_not_hide_a_failure_that_it_cannot_cause(fields, kind):
+    assert kinds(deployment(node({}, cpu_wait=0.9, **fields))) == ["starved", kind]
+
+
+@pytest.mark.parametrize("failure", ["timeout", "interrupted", "connection closed", "HTTP 408"])
+def test_a_host_is_not_blamed_for_what_a_lack_of_cpu_time_can_cause(failure):
+    slow = {"count": 50, "worst": failing_with(failure)}
+    assert kinds(deployment(node({}, failing_hosts=slow))) == ["failing_hosts"]
+    assert kinds(deployment(node({}, cpu_wait=0.9, failing_hosts=slow))) == ["starved"]
+
+    mixed = {"count": 50, "worst": failing_with(failure) | failing_with("name not resolved", "gone:443")}
+    _, finding = check_deployment(deployment(node({}, cpu_wait=0.9, failing_hosts=mixed)))
+    assert finding.text == (
+        "The last call to at least 1 host(s) has failed, in a: gone:443 (name not resolved, 30 in a row)"
+    )
 
 
 @pytest.mark.parametrize(("count", "named"), [(2, ["h0", "h1"]), (20, ["h0, h1, h10 and 17 more"])])
