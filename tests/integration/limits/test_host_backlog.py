@@ -147,7 +147,11 @@ def test_tasks_in_children_are_held_too(site: Site, tag: str) -> None:
     """Two calls run, and a task starts only while at most two wait."""
     site.scene.send("other", tag, f"{site.two.url}/{tag}/slow/2", count=14)
     site.wait_for(14, tag, "end")
-    assert max(site.in_slots(tag)[10:]) <= 5
+    # The end of a call lets the next task start, which can be before the task that made the call has ended.
+    starts = [(line["at"], 1) for line in site.lines(tag, "start")]
+    ends = [(at, -1) for at in site.two.counts.ends[tag]]
+    unanswered = list(itertools.accumulate(change for _, change in sorted(starts + ends)))
+    assert max(unanswered[10:]) <= 5
 
 
 def test_other_names_pass_a_backlog_that_would_fill_the_children(site: Site, tag: str) -> None:

@@ -22,6 +22,7 @@ class Counts:
         self.peaks: Counter[str] = Counter()
         self.running: Counter[str] = Counter()
         self.starts: dict[str, list[float]] = defaultdict(list)
+        self.ends: dict[str, list[float]] = defaultdict(list)  # by the wall clock, like the journal's lines
         self._lock = threading.Lock()
 
     @contextmanager
@@ -34,6 +35,7 @@ class Counts:
             yield
         finally:
             with self._lock:
+                self.ends[tag].append(time.time())
                 self.running[tag] -= 1
 
 
