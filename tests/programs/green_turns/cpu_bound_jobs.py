@@ -4,10 +4,11 @@ from greenworker.green.backends import get_backend
 from greenworker.worker.steps import make_pool
 from tests.support.patched import POOL
 
-ends, going_on = [], True
+starts, ends, going_on = [], [], True
 
 
 def compute(run):
+    starts.append(time.monotonic())
     until = time.monotonic() + 0.02
     while time.monotonic() < until:
         pass
@@ -22,8 +23,11 @@ for _ in range(50):
     jobs.submit(compute)
 waited_for = []
 for _ in range(10):
-    due = time.monotonic() + 0.05
+    starts.clear()
     time.sleep(0.05)
+    # The timer was set just before the first job started. A time taken before the sleep would be too early if another
+    # process got the core in between.
+    due = min(starts, default=time.monotonic()) + 0.05
     waited_for.append(sum(end > due for end in ends))
 going_on = False
 assert jobs.join(20)
